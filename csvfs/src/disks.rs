@@ -43,7 +43,7 @@ enum Obstacle {
     #[error("it was attached with a smaller block size than the LUN's; reattach it")]
     BlockSize,
     #[error("a write from this node may still be in flight")]
-    Doubts,
+    CancelledCalls,
     #[error("another node used the image while this node was disconnected; all I/O fails")]
     LockLost,
     #[error("data may be lost, and the guest's next flush must report the error")]
@@ -53,7 +53,7 @@ enum Obstacle {
     #[error("another user of the image needs its blocks")]
     Recalled,
     #[error("no layout was granted: another node is using its blocks, or it has shrunk")]
-    NotLent,
+    NotGranted,
     #[error(
         "the image shares blocks with a snapshot or a clone; the direct table returns when those are deleted"
     )]
@@ -70,7 +70,7 @@ enum Obstacle {
     Mapper(#[from] std::io::Error),
 }
 
-/// Takes over the disks that a former csvfs has left. It comes before any session: a new one frees their blocks.
+/// Takes over the disks that a previous csvfs has left. It comes before any session: a new one frees their blocks.
 ///
 /// # Errors
 /// Some of them may still write the LUN.
@@ -212,7 +212,7 @@ impl Keeper {
     fn may_begin(&self) -> Result<(), Obstacle> {
         self.may_go_on()?;
         // A write that went through csvfs and was repeated must not land over one of the kernel's (decision 024).
-        if self.client.smb.has_unknown_outcomes() { Err(Obstacle::Doubts) } else { Ok(()) }
+        if self.client.smb.has_unknown_outcomes() { Err(Obstacle::CancelledCalls) } else { Ok(()) }
     }
 
     /// Keeps a direct table in force for as long as it may be, and returns why not longer.
@@ -247,7 +247,7 @@ impl Keeper {
                 return Ok(());
             }
             if had.replace(held) >= Some(held) {
-                return Err(self.why_not_lent(held));
+                return Err(self.why_not_granted(held));
             }
             if self.inode.io.lock().cache.contents(ByteRange::new(0, held)).nth(RUNS_MAX).is_some() {
                 return Err(Obstacle::Fragmented(RUNS_MAX));
@@ -259,11 +259,11 @@ impl Keeper {
         }
     }
 
-    fn why_not_lent(&self, offset: u64) -> Obstacle {
+    fn why_not_granted(&self, offset: u64) -> Obstacle {
         let io = self.inode.io.lock();
         let is_shared =
             io.cache.contents(ByteRange::at(offset, 1)).any(|(_, content)| content == Content::Shared);
-        if is_shared { Obstacle::Shared } else { Obstacle::NotLent }
+        if is_shared { Obstacle::Shared } else { Obstacle::NotGranted }
     }
 
     /// Writes of less than a block through csvfs leave exclusive rights, for which a mere reader elsewhere would recall the table.
@@ -290,7 +290,7 @@ impl Keeper {
         );
         let (Outcome::Hit(token) | Outcome::HitRmw(token)) = outcome else { return Err(Obstacle::Recalled) };
         let runs = runs_of(&segments).and_then(|runs| {
-            if self.client.path.claim.lend() { Ok(runs) } else { Err(Obstacle::NotClaimed) }
+            if self.client.path.claim.grant() { Ok(runs) } else { Err(Obstacle::NotClaimed) }
         });
         match runs {
             Ok(runs) => Ok((token, runs)),
@@ -325,7 +325,7 @@ impl Keeper {
             if io.cache.is_recalled() || io.cache.writable_len() < self.disk.bytes {
                 return Err(Obstacle::Recalled);
             }
-            // No fsync comes by any more, and a coordinator that lends all of a file has nothing of it that it could lose.
+            // No fsync comes by any more, and a coordinator that grants all of a file has nothing of it that it could lose.
             if io.at_coordinator.any() && !io.size_left {
                 io.at_coordinator.forget();
                 io.on_device.made(csv_types::Epoch::default());
@@ -379,7 +379,7 @@ impl Keeper {
 /// A table is positional: leaving out a hole would shift every block after it.
 fn runs_of(segments: &[Segment]) -> Result<Vec<Run>, Obstacle> {
     let run =
-        |segment: &Segment| Ok(Run { at: segment.lun_offset.ok_or(Obstacle::NotLent)?, len: segment.len });
+        |segment: &Segment| Ok(Run { at: segment.lun_offset.ok_or(Obstacle::NotGranted)?, len: segment.len });
     segments.iter().map(run).collect()
 }
 
@@ -402,7 +402,7 @@ mod tests {
         let at = csv_types::LunOffset(8192);
         let segments = [Some(at), None].map(|lun_offset| Segment { file_offset: 0, len: 4096, lun_offset });
         assert_eq!(runs_of(&segments[..1]).unwrap(), [Run { at, len: 4096 }]);
-        assert!(matches!(runs_of(&segments), Err(Obstacle::NotLent)));
+        assert!(matches!(runs_of(&segments), Err(Obstacle::NotGranted)));
     }
 
     #[test]

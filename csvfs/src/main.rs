@@ -4,7 +4,6 @@
 //! mount of the file system, the control service, the SMB export. See docs/internals/architecture.md.
 
 mod app;
-mod book;
 mod client;
 mod clock;
 mod disks;
@@ -14,6 +13,7 @@ mod in_order;
 mod link;
 mod panics;
 mod programs;
+mod restart_file;
 #[cfg(test)]
 mod tests;
 mod wire;

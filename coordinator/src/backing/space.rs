@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_extents_are_not_lent() {
+    fn odd_extents_are_not_granted() {
         for flag in [
             sys::EXTENT_DATA_INLINE | sys::EXTENT_NOT_ALIGNED,
             sys::EXTENT_DELALLOC | sys::EXTENT_UNKNOWN,

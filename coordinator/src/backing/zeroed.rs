@@ -75,8 +75,8 @@ impl Space<'_> {
     /// Frees the blocks of the store. False when it had none.
     pub(super) fn empty_store(&self) -> bool {
         // Freeing blocks may take long, so the lock is not held for it.
-        let former = std::mem::take(&mut *self.fs.zeroed.lock());
-        !former.pieces.is_empty()
+        let previous = std::mem::take(&mut *self.fs.zeroed.lock());
+        !previous.pieces.is_empty()
     }
 
     fn resize_store(&self, now: Instant) -> Result<bool> {

@@ -62,7 +62,7 @@ impl Attributes {
                 // What was written before must not move the time afterwards.
                 self.sizes.freshen(file, Some(call.at.node)).await?;
             }
-            let _unlent = self.no_writers(file, rest.mode.unwrap_or(0) & SET_ID_BITS != 0).await?;
+            let _ungranted = self.no_writers(file, rest.mode.unwrap_or(0) & SET_ID_BITS != 0).await?;
             // Whoever fills or cuts the file puts its time back afterwards.
             let lock = self.state.locks.exclusive(file).await;
             if rest.mtime.is_some() || rest.mtime_now {
@@ -93,7 +93,7 @@ impl Attributes {
 
     pub(crate) async fn setxattr(&self, call: &Call, set: SetXattr) -> Result<Done, Fail> {
         let file = csv_proto::file_id(set.file)?;
-        let _unlent = self.no_writers(file, set.name == CAPABILITY.as_bytes()).await?;
+        let _ungranted = self.no_writers(file, set.name == CAPABILITY.as_bytes()).await?;
         let change = || self.fs.xattrs().setxattr(file, &set.name, &set.value, set.flags, set.acl_kill_sgid);
         let creates = set.flags & libc::XATTR_CREATE.cast_unsigned() != 0;
         self.change_xattr(call, file, creates.then_some(&set.name), change).await

@@ -1,7 +1,7 @@
 //! Handing the volume over to another node, as planned: nobody loses anything, and nothing is recalled.
 //!
 //! Layouts stay where they are and direct I/O goes on, as after a crash: the list of sessions stays on the volume, so the
-//! next coordinator begins with a grace period in which everybody reclaims. What a crash leaves in doubt is settled
+//! next coordinator begins with a grace period in which everybody reclaims. What a crash leaves uncertain is settled
 //! here instead:
 //!
 //! 1. What is dirty is written while calls are still served, so that little is left for the end.

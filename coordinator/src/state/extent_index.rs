@@ -229,7 +229,7 @@ mod tests {
     /// What is granted at these LUN bytes: file and range.
     fn find(pieces: &Pieces, lun: ByteRange, block: u64) -> Option<Vec<(FileId, ByteRange)>> {
         let found = pieces.find(lun, block)?;
-        Some(found.into_iter().map(|lent| (lent.file, lent.range)).collect())
+        Some(found.into_iter().map(|granted| (granted.file, granted.range)).collect())
     }
 
     #[test]
@@ -315,7 +315,7 @@ mod tests {
             [(F, ByteRange::new(0, 25)), (G, ByteRange::new(0, 50)), (F, ByteRange::new(75, 100))]
         );
         let places = pieces.find(ByteRange::new(5000, 5100), 1).unwrap();
-        assert_eq!(places.iter().map(|lent| lent.at.0).collect::<Vec<_>>(), [5000, 5025, 5075]);
+        assert_eq!(places.iter().map(|granted| granted.at.0).collect::<Vec<_>>(), [5000, 5025, 5075]);
         pieces.removed(F, ByteRange::ALL, 9);
         assert_eq!(find(&pieces, ByteRange::new(5025, 5075), 1), Some(vec![(G, ByteRange::new(0, 50))]));
         assert_eq!(find(&pieces, ByteRange::new(5000, 5001), 1), None);

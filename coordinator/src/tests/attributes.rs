@@ -22,7 +22,7 @@ fn has_capability(node: &Node, file: FileId) -> bool {
 }
 
 #[test]
-fn a_file_with_capabilities_is_lent_to_nobody_for_writing() {
+fn a_file_with_capabilities_is_granted_to_nobody_for_writing() {
     on_each_fs(|rig| {
         let (a, b) = (rig.node(N1), rig.node(N2));
         let file = a.create("program", 1);

@@ -1,4 +1,4 @@
-//! What is lent, taken back, extended and settled.
+//! What is granted, taken back, extended and settled.
 
 use super::rig::*;
 use csv_proto::{
@@ -40,7 +40,7 @@ fn a_file_is_read_and_written_through_its_grant() {
 }
 
 #[test]
-fn a_hole_is_filled_before_it_is_lent_for_writing() {
+fn a_hole_is_filled_before_it_is_granted_for_writing() {
     on_each_fs(|rig| {
         let (a, b) = (rig.node(N1), rig.node(N2));
         let file = a.create("sparse", 1);
@@ -57,7 +57,7 @@ fn a_hole_is_filled_before_it_is_lent_for_writing() {
 }
 
 #[test]
-fn an_unaligned_tail_is_lent_exclusively_in_whole_blocks() {
+fn an_unaligned_tail_is_granted_exclusively_in_whole_blocks() {
     on_each_fs(|rig| {
         let a = rig.node(N1);
         let file = a.create("tail", 1);
@@ -76,7 +76,7 @@ fn an_unaligned_tail_is_lent_exclusively_in_whole_blocks() {
 }
 
 #[test]
-fn a_truncate_waits_for_what_is_lent() {
+fn a_truncate_waits_for_what_is_granted() {
     on_each_fs(|rig| {
         let (a, b) = (rig.node(N1), rig.node(N2));
         let file = a.create("f", 1);
@@ -279,7 +279,7 @@ fn without_a_fence_the_lease_is_waited_for() {
 }
 
 #[test]
-fn punched_space_is_not_lent_and_reads_as_zeros() {
+fn punched_space_is_not_granted_and_reads_as_zeros() {
     on_each_fs(|rig| {
         let (a, b) = (rig.node(N1), rig.node(N2));
         let file = a.create("f", 1);
@@ -428,7 +428,7 @@ fn a_get_that_is_cancelled_while_it_is_mapped_is_answered() {
 }
 
 #[test]
-fn a_copy_caches_nothing_that_is_lent() {
+fn a_copy_caches_nothing_that_is_granted() {
     on_each_fs(|rig| {
         let (a, b) = (rig.node(N1), rig.node(N2));
         let (src, dst) = (a.create("src", 1), a.create("dst", 2));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 const BLOCK: u64 = 4096;
 const MIB: u64 = 1 << 20;
 
-/// The file's end is lent to n2, which writes behind the size that it told and dies with the coordinator.
+/// The file's end is granted to n2, which writes behind the size that it told and dies with the coordinator.
 fn dead_writer(rig: &mut Rig) -> FileId {
     let b = rig.node(N2);
     let file = b.create("f", 1);

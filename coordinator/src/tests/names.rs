@@ -51,7 +51,7 @@ fn an_open_file_lives_without_its_name() {
         assert_eq!((attr.nlink, attr.size), (0, 100));
         let grant = b.granted(file, 0, 100, Access::Read);
         assert_eq!(rig.read_lun(place(&grant, 0), 100), [4; 100]);
-        // The last close deletes it, and takes back what is lent.
+        // The last close deletes it, and takes back what is granted.
         b.ok(Op::Close(Close { handle: 9, file: Some(file.into()) }));
         assert_eq!(b.wait_recall().up_to_seq, grant.seq);
         wait_until(|| rig.co().fs().attr(file).is_err() && rig.co().fs().orphans().all().is_empty());

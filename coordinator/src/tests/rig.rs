@@ -150,7 +150,7 @@ impl Rig {
         self.coordinator = Some(Coordinator::start(self.mount(), self.options()).unwrap());
     }
 
-    /// The file system without a coordinator. A former one of this process may take a moment to let
+    /// The file system without a coordinator. A previous one of this process may take a moment to let
     /// go of the device.
     pub(crate) fn mount(&self) -> BackingFs {
         let deadline = Instant::now() + WAIT;

@@ -1,4 +1,4 @@
-//! The sign of life of the node that has the file system mounted, by which other nodes see that it has the
+//! The disk heartbeat of the node that has the file system mounted, by which other nodes see that it has the
 //! volume, and this node's own look at whether it still has it. Both every second, in a thread of its own,
 //! whatever order is being carried out.
 //!
@@ -85,7 +85,7 @@ impl Held {
     }
 }
 
-/// A way to give a sign of life; see [`csv_coordinator::backing::DiskHeartbeat`].
+/// A way to give a disk heartbeat; see [`csv_coordinator::backing::DiskHeartbeat`].
 type Give = fn(&BackingFs, &str) -> Result<bool, Errno>;
 
 /// How this node stands with a volume that it owns.
@@ -178,7 +178,7 @@ impl Heartbeat {
         self.state.lock().grown.clone()
     }
 
-    /// The last sign of life of this ownership that is on the LUN.
+    /// The last disk heartbeat of this ownership that is on the LUN.
     pub(crate) fn written(&self) -> Option<LifeSign> {
         self.state.lock().written
     }
@@ -224,7 +224,7 @@ impl Heartbeat {
         Some(held.coordinator.clone())
     }
 
-    /// Looks at the label and gives a sign of life, by `give`. May take half a second when something is wrong.
+    /// Looks at the label and gives a disk heartbeat, by `give`. May take half a second when something is wrong.
     fn standing(&self, lun: &Lun, held: &Held, beat: u64, give: Give) -> Standing {
         match self.check_label(lun, held) {
             Ok(()) => {}

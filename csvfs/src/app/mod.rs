@@ -176,9 +176,9 @@ fn start(config: Config, volume: VolumeConfig) -> Result<Arc<App>> {
         maps: crate::client::layouts::maps::LayoutMaps::configured(&config.local),
         modes: Modes::new(lun, events.clone()),
         events,
-        book: device.book.clone(),
+        restart_file: device.restart_file.clone(),
     }));
-    client.meta.lend_to(Box::new(Arc::downgrade(&device)), &client.inodes.all());
+    client.meta.expose_to(Box::new(Arc::downgrade(&device)), &client.inodes.all());
     crate::disks::inherit(&client)?;
     let runtime = net_runtime()?;
     let (by_smb, smb) = tokio::sync::mpsc::channel(CONNECTIONS_QUEUE_MAX);
@@ -400,13 +400,13 @@ impl App {
 
     /// Ends this process in good order. csvd starts the csvfs that is installed now, which goes on with what programs have open.
     pub(crate) fn renew(self: &Arc<Self>) -> Result<()> {
-        if !self.client.book.is_kept() {
+        if !self.client.restart_file.is_kept() {
             bail!(
                 "no other csvfs can take over the open files because this one was not started by csvd; drain \
                  the node, then run `csvctl node stop` and `systemctl start csvd`"
             );
         }
-        // What is not committed is in the book. There may be no coordinator now: the volume waits for the next csvfs.
+        // What is not committed is in the restart state file. There may be no coordinator now: the volume waits for the next csvfs.
         let mut role = self.role.lock();
         let is_owner = matches!(&*role, Role::Owner(_));
         if self.device.outlives() {

@@ -71,7 +71,7 @@ impl Role {
 pub(crate) enum End {
     /// Everything is written; the next coordinator goes on.
     HandOver,
-    /// Everything is written, and what was lent is back.
+    /// Everything is written, and what was granted is back.
     Stopped,
     /// As after a power cut.
     Lost,

@@ -1,8 +1,8 @@
 //! A csvfs that is to take the place of another one, which still serves: it gets ready, and waits for csvd's word. Its standard output is
 //! a socket for that (`crates/csvd/src/successor.rs`).
 
-use crate::book::Book;
 use crate::link::way;
+use crate::restart_file::RestartFile;
 use anyhow::{Context, Result};
 use csv_types::admin::SUCCESSOR_READY;
 use csv_types::config::Config;
@@ -32,7 +32,7 @@ pub(crate) fn wait(config: Result<Config>, volume: &str) -> Result<bool> {
 
 /// Tries what can be tried while the other one serves. A fault that showed only afterwards would leave programs without their volume.
 fn check(config: &Config, volume: &str) -> Result<()> {
-    Book::check(&Book::path(&config.local.run_dir, volume))?;
+    RestartFile::check(&RestartFile::path(&config.local.run_dir, volume))?;
     let volume =
         config.volume(volume).with_context(|| format!("its configuration has no volume {volume}"))?;
     let own = (config.me().id, config.control_addr(config.me(), volume));

@@ -270,7 +270,7 @@ impl Takeover<'_> {
         Ok(matches!(corrected, Corrected::Yes(_)))
     }
 
-    /// Mounts the file system. The place of this node's sign of life has to be in the label before, so a file
+    /// Mounts the file system. The place of this node's disk heartbeat has to be in the label before, so a file
     /// system that never had one is mounted twice.
     fn mount(&self, device: &Path, label: &Label, epoch: Epoch) -> Result<BackingFs> {
         let fs = self.mount_once(device, label)?;
@@ -302,7 +302,7 @@ impl Takeover<'_> {
         csv_lun::label::read_label(self.lun)?.ok_or_else(|| csv_lun::LabelIoError::NoLabel.into())
     }
 
-    /// Watches the owner's sign of life when another node has the volume in use by its own account: the first
+    /// Watches the owner's disk heartbeat when another node has the volume in use by its own account: the first
     /// guard for every file system, before ext4's `mmp`.
     fn refuse_in_use_elsewhere(&self, order: &TakeOrder) -> Result<()> {
         let watch = csv_lun::label::HEARTBEAT_PERIOD * HEARTBEATS_WATCHED;

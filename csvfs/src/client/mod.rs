@@ -26,7 +26,6 @@ pub(crate) mod session;
 pub(crate) mod state;
 pub(crate) mod turns;
 
-use crate::book::Book;
 use crate::client::cache::attrs::Attributes;
 use crate::client::cache::kernel::KernelCache;
 use crate::client::cache::meta::MetaCache;
@@ -50,6 +49,7 @@ use crate::client::state::meter::Meter;
 use crate::client::state::modes::Modes;
 use crate::client::state::{Base, Counts};
 use crate::events::Events;
+use crate::restart_file::RestartFile;
 use csv_types::NodeId;
 use csv_types::admin::{IoCounts, Space};
 use csv_types::mount_point::MountPoint;
@@ -77,7 +77,7 @@ pub(crate) struct VolumeClient {
     pub(crate) attached: Arc<Attached>,
     pub(crate) counts: Arc<Counts>,
     pub(crate) events: Arc<Events>,
-    pub(crate) book: Arc<Book>,
+    pub(crate) restart_file: Arc<RestartFile>,
     pub(crate) lease: Arc<SessionLease>,
     pub(crate) meta: Arc<MetaCache>,
     pub(crate) kernel: Arc<KernelCache>,
@@ -108,15 +108,24 @@ pub(crate) struct ClientOptions {
     pub(crate) modes: Modes,
     pub(crate) maps: LayoutMaps,
     /// What a previous csvfs has left, if there is anything.
-    pub(crate) book: Arc<Book>,
+    pub(crate) restart_file: Arc<RestartFile>,
 }
 
 impl VolumeClient {
     pub(crate) fn new(options: ClientOptions) -> VolumeClient {
-        let ClientOptions { volume, mount_point, node_name, node, op_timeout, events, modes, maps, book } =
-            options;
-        let session = Session::begin(&book);
-        let base = Base::new(modes, events, book, op_timeout, session.first_number());
+        let ClientOptions {
+            volume,
+            mount_point,
+            node_name,
+            node,
+            op_timeout,
+            events,
+            modes,
+            maps,
+            restart_file,
+        } = options;
+        let session = Session::begin(&restart_file);
+        let base = Base::new(modes, events, restart_file, op_timeout, session.first_number());
         let lower = Services::new(&base, mount_point.clone(), maps, session.first_number());
         let reader = Reader::new(&base, &lower);
         let writer = Writer::new(&base, &lower);
@@ -124,7 +133,7 @@ impl VolumeClient {
         let syncer = Syncer::new(&base, &lower);
         let page_rights = PageRights::new(&base, &lower.files);
         let cached_pages = CachedPages::new(&base, &lower.attrs, &lower.kernel, &lower.files);
-        let Base { chan, inodes, modes, attached, counts, events, book, lease } = base;
+        let Base { chan, inodes, modes, attached, counts, events, restart_file, lease } = base;
         let Services { meta, kernel, attrs, files, guests, path, smb, blocks, layouts } = lower;
         let client = VolumeClient {
             volume,
@@ -143,7 +152,7 @@ impl VolumeClient {
             attached,
             counts,
             events,
-            book,
+            restart_file,
             lease,
             meta,
             kernel,
@@ -161,7 +170,7 @@ impl VolumeClient {
             cached_pages,
             syncer,
         };
-        client.go_on(open::open_files(&client.book).1);
+        client.go_on(open::open_files(&client.restart_file).1);
         client
     }
 

@@ -1,6 +1,6 @@
 //! Going on after a csvfs of this node that has ended, with the files that programs have open (decision 035).
 //!
-//! What was held is in the book. The tables of inodes, locks and unanswered calls read their own records of
+//! What was held is in the restart state file. The tables of inodes, locks and unanswered calls read their own records of
 //! it when they are made; here is the rest: the session, its lease, open files, and what the coordinator may
 //! not have been told.
 
@@ -8,7 +8,7 @@ use super::VolumeClient;
 use super::channel::Caller;
 use super::channel::unanswered::Taken;
 use super::inode::{FileIo, Inode};
-use crate::book::{Book, Key, Kind, file_of, value};
+use crate::restart_file::{Key, Kind, RestartFile, file_of, value};
 use csv_proto as proto;
 use csv_types::{ByteRange, FileId};
 use proto::call::Op;
@@ -31,14 +31,14 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// The session of the process that has left the book, or a new one.
-    pub(crate) fn begin(book: &Book) -> Session {
-        let session = match book.get(SESSION) {
+    /// The session of the process that has left the restart state file, or a new one.
+    pub(crate) fn begin(restart_file: &RestartFile) -> Session {
+        let session = match restart_file.get(SESSION) {
             Some([high, low, life, ..]) => Session { name: Uuid::from_u64_pair(high, low), life: life + 1 },
             None => Session { name: Uuid::new_v4(), life: 0 },
         };
         let (high, low) = session.name.as_u64_pair();
-        book.put(SESSION, value([high, low, session.life]));
+        restart_file.put(SESSION, value([high, low, session.life]));
         session
     }
 
@@ -66,11 +66,11 @@ impl VolumeClient {
                     inode.may_be_mapped.fetch_or(access == libc::O_RDWR, Ordering::Relaxed);
                 }
             }
-            if self.book.get(Key(Kind::Loss, [*handle, 0, 0, 0])).is_some() {
+            if self.restart_file.get(Key(Kind::Loss, [*handle, 0, 0, 0])).is_some() {
                 io.losses.happened([*handle]);
             }
         }
-        for ([ino, generation, ..], noted) in self.book.all(Kind::End) {
+        for ([ino, generation, ..], noted) in self.restart_file.all(Kind::End) {
             if let Some(inode) = self.inodes.by_file(file_of(ino, generation)) {
                 let mut io = inode.io.lock();
                 io.go_on(noted);
@@ -79,10 +79,10 @@ impl VolumeClient {
             }
         }
         for unlock in self.files.locks.unlocking() {
-            self.start_former(Op::Setlk(unlock));
+            self.start_previous(Op::Setlk(unlock));
         }
         for (handle, file) in closing {
-            self.start_former(Op::Close(proto::Close { handle, file: Some(file.into()) }));
+            self.start_previous(Op::Close(proto::Close { handle, file: Some(file.into()) }));
             self.files.close_reported(handle);
         }
     }
@@ -94,10 +94,10 @@ impl VolumeClient {
         self.inodes.note_written(inode.file);
     }
 
-    fn start_former(&self, op: Op) {
+    fn start_previous(&self, op: Op) {
         let done = Box::new(|outcome: Result<proto::Reply, Errno>| {
             if let Err(error) = outcome {
-                tracing::debug!(%error, "giving back what the former csvfs had");
+                tracing::debug!(%error, "giving back what the previous csvfs had");
             }
         });
         // There are no other calls yet.
@@ -124,7 +124,7 @@ impl VolumeClient {
                     Op::Setlk(proto::SetLock { file, owner, lock, wait, flock, reclaim })
                 }
             };
-            self.chan.withdraw_former(id, undo);
+            self.chan.withdraw_previous(id, undo);
         }
         for inode in self.files.open_files().into_iter().filter_map(|file| self.inodes.by_file(file)) {
             self.kernel.invalidate(&inode, ByteRange::ALL);

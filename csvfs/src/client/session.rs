@@ -134,7 +134,7 @@ impl VolumeClient {
             self.files.has_lost(inode.file, &mut io);
         }
         io.cache.revoke();
-        io.note(&self.book, inode.file);
+        io.note(&self.restart_file, inode.file);
         self.attached.ring(Some(inode.file));
     }
 

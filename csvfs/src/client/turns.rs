@@ -1,16 +1,16 @@
-//! Lets others wait until the pump has taken every request that the kernel had queued when they asked.
+//! Lets others wait until the request loop has taken every request that the kernel had queued when they asked.
 //!
-//! The pump notes who has asked before it reads requests, and does their work when it has found no more.
+//! The request loop notes who has asked before it reads requests, and does their work when it has found no more.
 
 use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, eventfd};
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Runs in the pump, so it must not block.
+/// Runs in the request loop, so it must not block.
 pub(crate) type OnTurn = Box<dyn FnOnce() + Send>;
 
-/// What the pump has taken and not done yet.
+/// What the request loop has taken and not done yet.
 #[derive(Default)]
 pub(crate) struct Turn(Vec<OnTurn>);
 
@@ -40,7 +40,7 @@ pub(crate) struct Turns {
 
 #[derive(Default)]
 struct Asked {
-    /// Wakes the pump; `None` while there is none.
+    /// Wakes the request loop; `None` while there is none.
     wake: Option<OwnedFd>,
     work: Vec<OnTurn>,
 }
@@ -52,7 +52,7 @@ impl std::fmt::Debug for Turns {
 }
 
 impl Turns {
-    /// The pump begins. Readable is the result when somebody has asked.
+    /// The request loop begins. Readable is the result when somebody has asked.
     ///
     /// # Errors
     /// As eventfd(2).
@@ -62,7 +62,7 @@ impl Turns {
         Ok(wake)
     }
 
-    /// The pump ends.
+    /// The request loop ends.
     pub(crate) fn end(&self) {
         let mut asked = self.asked.lock();
         asked.wake = None;
@@ -105,7 +105,7 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
 
     #[test]
-    fn work_waits_for_a_pump_that_is_there() {
+    fn work_waits_for_a_request_loop_that_is_there() {
         let (turns, done) = (Turns::default(), Arc::new(AtomicUsize::new(0)));
         let ask = || {
             let done = done.clone();

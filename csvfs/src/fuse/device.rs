@@ -5,19 +5,19 @@
 //! requests over a socket pair, as if that were /dev/fuse.
 //!
 //! csvd gives csvfs the /dev/fuse that it is to use, and keeps it too. So a connection outlives csvfs, and the next one goes on with it
-//! and with the book that tells what programs have open (decision 035).
+//! and with the restart state file that tells what programs have open (decision 035).
 
 pub(crate) use crate::client::data::IO_BYTES_MAX;
 
 use super::abi::{self, InHeader};
 use super::handshake;
 use super::hidden::Hidden;
-use crate::book::Book;
 use crate::client::VolumeClient;
 use crate::client::cache::meta::Kernel;
 use crate::client::open::lost_locks::BARRED;
 use crate::client::state::meter::Timed;
 use crate::events::Events;
+use crate::restart_file::RestartFile;
 use anyhow::{Context, Result, anyhow, bail};
 use csv_types::config::LocalConfig;
 use csv_types::mount_point::MountPoint;
@@ -39,7 +39,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// Block size of a mount that stands on a block device, in bytes: a page, as without one.
 const DISK_BLOCK_BYTES: u32 = 4096;
 
-/// An open FUSE connection; the mount goes away with it, unless a former csvfs has made it.
+/// An open FUSE connection; the mount goes away with it, unless a previous csvfs has made it.
 #[derive(Debug)]
 pub(crate) struct Device {
     file: File,
@@ -48,7 +48,7 @@ pub(crate) struct Device {
     unmounted: AtomicBool,
     /// The file that aborts the connection, once it is unmounted.
     abort: std::sync::OnceLock<std::os::fd::OwnedFd>,
-    pub(crate) book: Arc<Book>,
+    pub(crate) restart_file: Arc<RestartFile>,
     goes_on: bool,
     /// Requests that were read and not answered.
     unanswered: AtomicI64,
@@ -59,7 +59,7 @@ pub(crate) struct Device {
 }
 
 impl Device {
-    /// Goes on with the connection of a former csvfs, if csvd has kept one and its book can be read; else mounts
+    /// Goes on with the connection of a previous csvfs, if csvd has kept one and its restart state file can be read; else mounts
     /// `/ClusterStorage/<volume>`.
     ///
     /// # Errors
@@ -70,19 +70,19 @@ impl Device {
         local: &LocalConfig,
         events: &Events,
     ) -> Result<Device> {
-        let path = Book::path(&local.run_dir, volume);
+        let path = RestartFile::path(&local.run_dir, volume);
         let Some(file) = given() else { return Device::mount(volume, mount_point, local, None) };
         if !is_alive(&file) {
-            let book = Book::begin(&path)?;
-            return Device::mount(volume, mount_point, local, Some((file, book)));
+            let restart_file = RestartFile::begin(&path)?;
+            return Device::mount(volume, mount_point, local, Some((file, restart_file)));
         }
-        let book = match go_on(&path) {
-            Ok(book) => book,
+        let restart_file = match go_on(&path) {
+            Ok(restart_file) => restart_file,
             Err(why) => {
                 let text = format!("applications lose access to their open files: {why:#}");
                 events.report("files-lost", text);
                 end_connection(file, &mount_point.path());
-                let given = (open_fuse()?, Book::begin(&path)?);
+                let given = (open_fuse()?, RestartFile::begin(&path)?);
                 return Device::mount(volume, mount_point, local, Some(given));
             }
         };
@@ -91,7 +91,7 @@ impl Device {
             mount_point: mount_point.clone(),
             unmounted: AtomicBool::new(false),
             abort: std::sync::OnceLock::new(),
-            book: Arc::new(book),
+            restart_file: Arc::new(restart_file),
             goes_on: true,
             unanswered: AtomicI64::new(0),
             paused: AtomicBool::new(false),
@@ -104,15 +104,15 @@ impl Device {
         volume: &str,
         place: &MountPoint,
         local: &LocalConfig,
-        given: Option<(File, Book)>,
+        given: Option<(File, RestartFile)>,
     ) -> Result<Device> {
         let mount_point = &place.path();
         clear_dead_mount(mount_point)?;
         std::fs::create_dir_all(mount_point)
             .with_context(|| format!("cannot create the mount point {}", mount_point.display()))?;
-        let (file, book) = match given {
+        let (file, restart_file) = match given {
             Some(given) => given,
-            None => (open_fuse()?, Book::default()),
+            None => (open_fuse()?, RestartFile::default()),
         };
         let options = format!(
             "fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other,max_read={IO_BYTES_MAX}",
@@ -145,7 +145,7 @@ impl Device {
             mount_point: place.clone(),
             unmounted: AtomicBool::new(false),
             abort: std::sync::OnceLock::new(),
-            book: Arc::new(book),
+            restart_file: Arc::new(restart_file),
             goes_on: false,
             unanswered: AtomicI64::new(0),
             paused: AtomicBool::new(false),
@@ -155,7 +155,7 @@ impl Device {
 
     /// Could another csvfs go on with it after any end of this one?
     pub(crate) fn outlives(&self) -> bool {
-        self.book.is_kept() && handshake::sends_again(&self.book)
+        self.restart_file.is_kept() && handshake::sends_again(&self.restart_file)
     }
 
     /// Takes no more requests, and waits for up to `limit` until all that were taken are answered: then another
@@ -170,11 +170,11 @@ impl Device {
             }
             std::thread::sleep(PAUSE);
         }
-        handshake::is_quiet(&self.book);
-        self.book.is_kept()
+        handshake::is_quiet(&self.restart_file);
+        self.restart_file.is_kept()
     }
 
-    /// Was the connection made by a former csvfs?
+    /// Was the connection made by a previous csvfs?
     pub(crate) fn goes_on(&self) -> bool {
         self.goes_on
     }
@@ -185,9 +185,9 @@ impl Device {
         let _first = self.client.set(client.clone());
     }
 
-    /// Makes the kernel send every request again that a former csvfs has read and not answered.
+    /// Makes the kernel send every request again that a previous csvfs has read and not answered.
     pub(crate) fn resend(&self) {
-        if !handshake::sends_again(&self.book) {
+        if !handshake::sends_again(&self.restart_file) {
             return;
         }
         self.send(0, &[IoSlice::new(&abi::resend())]);
@@ -283,7 +283,7 @@ impl Device {
         if self.unmounted.swap(true, Ordering::AcqRel) {
             return;
         }
-        self.book.end();
+        self.restart_file.end();
         match super::abort::open(&self.mount_point.path()) {
             Ok(abort) => drop(self.abort.set(abort)),
             Err(error) => tracing::debug!(%error, "the connection cannot be aborted at the exit"),
@@ -355,13 +355,13 @@ fn end_connection(connection: File, mount_point: &Path) {
     drop(connection);
 }
 
-fn go_on(path: &Path) -> Result<Book> {
-    let book = Book::go_on(path)?;
-    handshake::check(&book)?;
-    if book.get(BARRED).is_some() {
+fn go_on(path: &Path) -> Result<RestartFile> {
+    let restart_file = RestartFile::go_on(path)?;
+    handshake::check(&restart_file)?;
+    if restart_file.get(BARRED).is_some() {
         bail!("an application had lost a lock to another node and was blocked from writing");
     }
-    Ok(book)
+    Ok(restart_file)
 }
 
 /// Is this the host's mount namespace, which outlives every process?

@@ -1,5 +1,5 @@
 //! How an I/O of the hot path ends: with an answer, or with another try by the blocking way. Needs nothing of
-//! the pump, so that an I/O which the pump could not wait for ends like any other.
+//! the request loop, so that an I/O which the request loop could not wait for ends like any other.
 
 use super::hidden::Hidden;
 use super::hot::{Holds, Hot};

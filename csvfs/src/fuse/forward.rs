@@ -43,7 +43,7 @@ impl Forwarder {
         let workers = Pool::new("fuse-meta", WORKERS_MAX);
         let forwarder = Forwarder { device, client, fs, init: OnceLock::new(), workers };
         if forwarder.device.goes_on() {
-            forwarder.initialize(handshake::first_request(&forwarder.device.book)?)?;
+            forwarder.initialize(handshake::first_request(&forwarder.device.restart_file)?)?;
         }
         Ok(Arc::new(forwarder))
     }
@@ -52,14 +52,14 @@ impl Forwarder {
     pub(super) fn initialize(&self, request: Vec<u8>) -> Result<()> {
         let reply = Session::negotiate(self.fs.clone(), self.init.get_or_init(|| request))
             .context("FUSE handshake failed")?;
-        match handshake::answered(&self.device.book, &reply, self.device.goes_on()) {
+        match handshake::answered(&self.device.restart_file, &reply, self.device.goes_on()) {
             Ok(true) => self.device.send_raw(&reply),
             Ok(false) => {}
             Err(why) => {
                 let text = format!("applications lose access to their open files: {why:#}");
                 self.client.events.report("files-lost", text);
                 // csvd ends the connection before it starts the next one.
-                self.device.book.end();
+                self.device.restart_file.end();
                 self.client.events.flush(LAST_EVENTS_WAIT);
                 std::process::exit(1);
             }

@@ -1,4 +1,4 @@
-//! Every FUSE operation but those that the pump takes itself ([`super::meta`], reads, writes, locks): each is a call to
+//! Every FUSE operation but those that the request loop takes itself ([`super::meta`], reads, writes, locks): each is a call to
 //! the coordinator.
 //!
 //! The kernel keeps nothing of these answers. Handlers run in fuser's threads and may block; their number
@@ -267,7 +267,7 @@ fn configure(config: &mut KernelConfig, agreed: Option<u32>) {
 
 impl Filesystem for CsvFs {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        configure(config, super::handshake::agreed(&self.client.book));
+        configure(config, super::handshake::agreed(&self.client.restart_file));
         Ok(())
     }
 
@@ -625,7 +625,7 @@ impl CsvFs {
 
     /// The file behind a name that the kernel has looked up a moment ago.
     fn named(&self, request: &Request, at: InDir<'_>) -> Res<Option<proto::FileId>> {
-        // The call that a former csvfs has sent says it, and may have been done since.
+        // The call that a previous csvfs has sent says it, and may have been done since.
         if self.client.chan.unanswered.has_renamed(request.request_id().0) {
             return Ok(None);
         }
@@ -702,9 +702,9 @@ impl CsvFs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::book::Book;
     use crate::fuse::session::{Session, tests::init_request};
     use crate::fuse::{abi, handshake};
+    use crate::restart_file::RestartFile;
 
     struct Configured(Option<u32>);
 
@@ -725,11 +725,12 @@ mod tests {
             let words = [0, 0, 0, 0, 7, 40, 128 << 10, flags, 0x0400_0400, 1 << 20, 1, pages, 0x10, 0];
             let previous = words.map(u32::to_ne_bytes).concat();
             let dir = tempfile::tempdir().unwrap();
-            let book = Book::begin(&Book::path(dir.path(), "v")).unwrap();
-            handshake::answered(&book, &previous, false).unwrap();
-            let reply = Session::negotiate(Configured(handshake::agreed(&book)), &init_request()).unwrap();
+            let restart_file = RestartFile::begin(&RestartFile::path(dir.path(), "v")).unwrap();
+            handshake::answered(&restart_file, &previous, false).unwrap();
+            let reply =
+                Session::negotiate(Configured(handshake::agreed(&restart_file)), &init_request()).unwrap();
             assert!(
-                handshake::answered(&book, &reply, true).is_ok(),
+                handshake::answered(&restart_file, &reply, true).is_ok(),
                 "{:x?}",
                 &reply[abi::OUT_HEADER_BYTES..]
             );

@@ -3,7 +3,7 @@
 //! would give other flags or limits cannot go on.
 
 use super::abi;
-use crate::book::{Book, Key, Kind, Value, value};
+use crate::restart_file::{Key, Kind, RestartFile, Value, value};
 use anyhow::{Context, Result, bail};
 
 const INIT: Key = Key(Kind::Init, [0; 4]);
@@ -25,43 +25,43 @@ fn value_of(body: &[u8]) -> Value {
 }
 
 /// The kernel has begun the connection with this. In a lab it may be taken for an older one.
-pub(super) fn began(book: &Book, body: &[u8]) {
+pub(super) fn began(restart_file: &RestartFile, body: &[u8]) {
     let mut body = body.to_vec();
     if std::env::var_os("CSV_LAB_NO_RESEND").is_some() {
         body[FLAGS_2_AT] &= !HAS_RESEND.to_ne_bytes()[0];
     }
-    book.put(INIT, value_of(&body));
+    restart_file.put(INIT, value_of(&body));
 }
 
 /// Does this kernel send requests again that a csvfs has read and not answered?
-pub(super) fn sends_again(book: &Book) -> bool {
-    let word = book.get(INIT).map_or(0, |init| init[FLAGS_2_AT / 8]).to_ne_bytes();
+pub(super) fn sends_again(restart_file: &RestartFile) -> bool {
+    let word = restart_file.get(INIT).map_or(0, |init| init[FLAGS_2_AT / 8]).to_ne_bytes();
     u32::from_ne_bytes([word[0], word[1], word[2], word[3]]) & HAS_RESEND != 0
 }
 
 /// The first word of flags in the answer by which the kernel works, if it has had one.
-pub(super) fn agreed(book: &Book) -> Option<u32> {
+pub(super) fn agreed(restart_file: &RestartFile) -> Option<u32> {
     // They follow the two numbers of the version and `max_readahead`.
-    let word = book.get(REPLY)?[1].to_ne_bytes();
+    let word = restart_file.get(REPLY)?[1].to_ne_bytes();
     Some(u32::from_ne_bytes([word[4], word[5], word[6], word[7]]))
 }
 
 /// Every request is answered, and no more are taken.
-pub(super) fn is_quiet(book: &Book) {
-    book.put(QUIET, value([1]));
+pub(super) fn is_quiet(restart_file: &RestartFile) {
+    restart_file.put(QUIET, value([1]));
 }
 
-/// Can a csvfs go on with the connection of this book?
+/// Can a csvfs go on with the connection of this restart state file?
 ///
 /// # Errors
 /// It had not begun, or this kernel does not send requests again that were not answered.
-pub(super) fn check(book: &Book) -> Result<()> {
-    if book.get(INIT).is_none() || book.get(REPLY).is_none() {
+pub(super) fn check(restart_file: &RestartFile) -> Result<()> {
+    if restart_file.get(INIT).is_none() || restart_file.get(REPLY).is_none() {
         bail!("it had not finished initializing");
     }
-    let was_quiet = book.get(QUIET).is_some();
-    book.remove(QUIET);
-    if !was_quiet && !sends_again(book) {
+    let was_quiet = restart_file.get(QUIET).is_some();
+    restart_file.remove(QUIET);
+    if !was_quiet && !sends_again(restart_file) {
         bail!("this kernel cannot resend unanswered requests; that requires Linux 6.9 or later");
     }
     Ok(())
@@ -71,8 +71,8 @@ pub(super) fn check(book: &Book) -> Result<()> {
 ///
 /// # Errors
 /// It is not recorded.
-pub(super) fn first_request(book: &Book) -> Result<Vec<u8>> {
-    let init = book.get(INIT).context("the connection was not initialized")?;
+pub(super) fn first_request(restart_file: &RestartFile) -> Result<Vec<u8>> {
+    let init = restart_file.get(INIT).context("the connection was not initialized")?;
     let mut message = abi::in_header(abi::INIT, BODY_BYTES).to_vec();
     message.extend(init.iter().take(BODY_BYTES / 8).flat_map(|word| word.to_ne_bytes()));
     Ok(message)
@@ -93,11 +93,11 @@ fn flags_and_limits(reply: Value) -> Vec<u8> {
 ///
 /// # Errors
 /// The kernel had one with other flags or limits.
-pub(super) fn answered(book: &Book, message: &[u8], goes_on: bool) -> Result<bool> {
+pub(super) fn answered(restart_file: &RestartFile, message: &[u8], goes_on: bool) -> Result<bool> {
     let answer = value_of(message.get(abi::OUT_HEADER_BYTES..).unwrap_or_default());
     if !goes_on {
-        book.put(REPLY, answer);
-    } else if book.get(REPLY).map(flags_and_limits) != Some(flags_and_limits(answer)) {
+        restart_file.put(REPLY, answer);
+    } else if restart_file.get(REPLY).map(flags_and_limits) != Some(flags_and_limits(answer)) {
         bail!("this release uses different kernel features");
     }
     Ok(!goes_on)
@@ -110,34 +110,34 @@ mod tests {
     #[test]
     fn a_connection_goes_on_only_as_it_began() {
         let dir = tempfile::tempdir().unwrap();
-        let book = Book::begin(&Book::path(dir.path(), "v")).unwrap();
+        let restart_file = RestartFile::begin(&RestartFile::path(dir.path(), "v")).unwrap();
         let mut init = [7; BODY_BYTES];
-        assert!(check(&book).is_err());
+        assert!(check(&restart_file).is_err());
         let answer = [&[0; abi::OUT_HEADER_BYTES][..], &[3; BODY_BYTES]].concat();
-        assert!(answered(&book, &answer, false).unwrap());
+        assert!(answered(&restart_file, &answer, false).unwrap());
         init[FLAGS_2_AT] = 0;
-        began(&book, &init);
-        assert!(check(&book).is_err(), "a kernel before 6.9");
-        is_quiet(&book);
-        check(&book).unwrap();
-        assert!(check(&book).is_err(), "that was once");
+        began(&restart_file, &init);
+        assert!(check(&restart_file).is_err(), "a kernel before 6.9");
+        is_quiet(&restart_file);
+        check(&restart_file).unwrap();
+        assert!(check(&restart_file).is_err(), "that was once");
         init[FLAGS_2_AT] = 0x80;
-        began(&book, &init);
-        check(&book).unwrap();
-        assert!(!answered(&book, &answer, true).unwrap(), "the kernel has had it");
-        assert!(answered(&book, &[4; 80], true).is_err());
+        began(&restart_file, &init);
+        check(&restart_file).unwrap();
+        assert!(!answered(&restart_file, &answer, true).unwrap(), "the kernel has had it");
+        assert!(answered(&restart_file, &[4; 80], true).is_err());
     }
 
     #[test]
     fn a_newer_minor_version_is_accepted_but_no_other_flag_or_limit() {
         let dir = tempfile::tempdir().unwrap();
-        let book = Book::begin(&Book::path(dir.path(), "v")).unwrap();
+        let restart_file = RestartFile::begin(&RestartFile::path(dir.path(), "v")).unwrap();
         let first = [3; abi::OUT_HEADER_BYTES + BODY_BYTES];
-        answered(&book, &first, false).unwrap();
+        answered(&restart_file, &first, false).unwrap();
         for at in 0..BODY_BYTES {
             let mut next = first;
             next[abi::OUT_HEADER_BYTES + at] += 4;
-            assert_eq!(answered(&book, &next, true).is_ok(), matches!(at, 4..8 | 40..), "byte {at}");
+            assert_eq!(answered(&restart_file, &next, true).is_ok(), matches!(at, 4..8 | 40..), "byte {at}");
         }
     }
 }

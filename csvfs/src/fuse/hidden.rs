@@ -141,7 +141,7 @@ pub(crate) struct HiddenAttr {
 impl Hidden {
     /// There is no such directory yet.
     pub(crate) fn new(client: Arc<VolumeClient>, wires: Arc<Wires>) -> Hidden {
-        // Not those that the kernel may remember of a former csvfs.
+        // Not those that the kernel may remember of a previous csvfs.
         let entries = Entries { next: client.session.first_number() - 1, ..Entries::default() };
         Hidden { client, wires, owner: RwLock::default(), entries: Mutex::new(entries) }
     }
@@ -297,8 +297,8 @@ impl Hidden {
             return None;
         }
         let guard = owner.coordinator.block_begin(right, range.start, range.len(), write).ok()?;
-        let [lent] = guard.parts() else { return None };
-        let spot = Spot::from(lent);
+        let [granted] = guard.parts() else { return None };
+        let spot = Spot::from(granted);
         let place = through_file_now(&owner.coordinator, spot.begin_at(range.start / block * block))?;
         // An exclusive right reaches to the end of a block, where the file may have ended before.
         if write && owner.coordinator.fs().ends_before(spot.file, spot.offset + range.len()).ok()? {
@@ -352,13 +352,13 @@ impl Owner {
         let asked = ByteRange::at(offset, len as u64);
         let guard = self.coordinator.block_begin(right, offset, asked.len(), false)?;
         let mut data = vec![0; len];
-        for lent in guard.parts() {
-            // What is lent may end within a block, where the file ends.
-            let wide = ByteRange::at(lent.at.0, lent.range.len()).align_out(FS_BLOCK_BYTES);
+        for granted in guard.parts() {
+            // What is granted may end within a block, where the file ends.
+            let wide = ByteRange::at(granted.at.0, granted.range.len()).align_out(FS_BLOCK_BYTES);
             let part = wide.intersect(&asked);
             let wide = part.align_out(FS_BLOCK_BYTES);
             let wide_len = usize::try_from(wide.len()).map_err(|_| Errno::INVAL)?;
-            let place = through_file(&self.coordinator, Spot::from(lent).begin_at(wide.start))?;
+            let place = through_file(&self.coordinator, Spot::from(granted).begin_at(wide.start))?;
             let mut buf = self.client.blocks.bufs.get(wide_len);
             self.lun.read_at(&mut buf, wide_len, place).map_err(|error| self.failed(&error))?;
             let at = |from: u64| usize::try_from(part.start - from).map_err(|_| Errno::INVAL);
@@ -376,12 +376,12 @@ impl Owner {
         }
         // Before the check: a write that had to wait may have lost its right meanwhile.
         let guard = self.coordinator.block_begin(right, offset, data.len() as u64, true)?;
-        for lent in guard.parts() {
-            let from = usize::try_from(lent.at.0 - offset).map_err(|_| Errno::INVAL)?;
-            let len = usize::try_from(lent.range.len()).map_err(|_| Errno::INVAL)?;
+        for granted in guard.parts() {
+            let from = usize::try_from(granted.at.0 - offset).map_err(|_| Errno::INVAL)?;
+            let len = usize::try_from(granted.range.len()).map_err(|_| Errno::INVAL)?;
             let mut buf = self.client.blocks.bufs.get(len);
             buf[..len].copy_from_slice(&data[from..from + len]);
-            write_through_file(&self.coordinator, &self.lun, lent.into(), &buf, len)
+            write_through_file(&self.coordinator, &self.lun, granted.into(), &buf, len)
                 .map_err(|error| self.failed(&error))?;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The metadata requests that programs make most, started by the pump itself: LOOKUP, GETATTR, OPEN, CREATE, FLUSH, FSYNC,
+//! The metadata requests that programs make most, started by the request loop itself: LOOKUP, GETATTR, OPEN, CREATE, FLUSH, FSYNC,
 //! RELEASE, UNLINK, and those for reading directories and extended attributes.
 //!
 //! What is known under a lease is answered at once. Everything else becomes a call whose end answers the kernel in the
@@ -6,7 +6,7 @@
 //! of this process. (By way of fuser's threads it was six more, at some 15 us each on a processor that sleeps; see
 //! decision 007.)
 //!
-//! Nothing here blocks, because the pump carries the data path too. What has to wait goes to a pool: requests for
+//! Nothing here blocks, because the request loop carries the data path too. What has to wait goes to a pool: requests for
 //! which there is no place among the calls, files of smbd's hidden directory, closing a file that has something to
 //! commit or POSIX locks to release.
 //!
@@ -200,9 +200,9 @@ impl Meta {
 
     /// The answer to a lookup by `thread`.
     fn entry(&self, at: InDir<'_>, inode: &Inode, attr: &proto::Attr, thread: u32) -> Vec<u8> {
-        let is_lent =
-            self.client.lease.is_session_live() && self.client.meta.lend_name(at, inode.file, thread);
-        abi::entry_out(&self.shown(inode, attr), if is_lent { KEEP } else { NOT_KEPT })
+        let is_exposed =
+            self.client.lease.is_session_live() && self.client.meta.expose_name(at, inode.file, thread);
+        abi::entry_out(&self.shown(inode, attr), if is_exposed { KEEP } else { NOT_KEPT })
     }
 
     /// Answers a lookup that has found `inode`.
@@ -260,7 +260,7 @@ impl Meta {
                 }
                 Some(Known::Absent) => return Err(Errno::NOENT),
                 // A call that was given up may still make a name behind the listing's back.
-                None if !self.client.chan.has_doubts() && known.wants_listing(dir) => {
+                None if !self.client.chan.has_cancelled() && known.wants_listing(dir) => {
                     self.list_first(dir, *header, body.to_vec());
                     return Ok(());
                 }
@@ -331,7 +331,7 @@ impl Meta {
         }
         let (dir, client) = (self.inode(header.nodeid)?.file, &self.client);
         // A call that was given up may still change the directory.
-        let is_sure = client.lease.is_session_live() && !client.chan.has_doubts();
+        let is_sure = client.lease.is_session_live() && !client.chan.has_cancelled();
         if let Some(entries) = client.meta.entries(dir, cookie, ENTRIES_MAX).filter(|_| is_sure) {
             self.device.reply(header.unique, &self.dirents(header, dir, &entries, room));
             return Ok(());
@@ -408,7 +408,7 @@ impl Meta {
         let (meta, header) = (self.clone(), *header);
         let done = move |outcome: Result<proto::Reply, Errno>| {
             let attr = outcome.and_then(|reply| meta.client.attrs.got_attr(&inode, asked, &reply));
-            // News is not lent. If it were taken back on its way, the kernel would discard it and go on with what it had before.
+            // News is not granted. If it were taken back on its way, the kernel would discard it and go on with what it had before.
             if attr.is_err() || !meta.hold_back(header, &inode) {
                 meta.reply(
                     header.unique,
@@ -552,7 +552,7 @@ impl Meta {
         let inode = self.inode(header.nodeid)?;
         // As NFS without labels says it. ls(1) then does not ask for each file.
         let missing = if get.name == SELINUX_LABEL { Errno::OPNOTSUPP } else { Errno::NODATA };
-        // The kernel keeps ACLs, so they count as lent whatever the answer is.
+        // The kernel keeps ACLs, so they count as granted whatever the answer is.
         if self.client.attrs.attr_for_kernel(&inode).is_some_and(|attr| attr.lacks_xattr(get.name)) {
             return Err(missing);
         }

@@ -1,7 +1,7 @@
 //! The FUSE session of `/ClusterStorage/<volume>`.
 //!
 //! ```text
-//! /dev/fuse ── pump ──┬─ READ, WRITE: at once (in line or io_uring), or in a pool
+//! /dev/fuse ── request loop ──┬─ READ, WRITE: at once (in line or io_uring), or in a pool
 //!                     ├─ locks: pool
 //!                     ├─ LOOKUP, GETATTR, OPEN, CREATE ...: at once, or a call that answers when it ends ([`meta`])
 //!                     ├─ FORGET, INTERRUPT: at once
@@ -19,13 +19,12 @@ pub(crate) mod fs;
 mod handshake;
 pub(crate) mod hidden;
 mod hot;
-mod lanes;
 pub(crate) mod locks;
 pub(crate) mod meta;
 mod moved_dirs;
 mod prefault;
-pub(crate) mod pump;
 mod redirect;
+pub(crate) mod request_loop;
 mod session;
 mod signals;
 mod sizes;
@@ -34,6 +33,7 @@ mod sparse;
 mod spin;
 mod standby;
 mod waiting;
+mod workers;
 mod zero_range;
 
 use crate::client::VolumeClient;
@@ -43,7 +43,7 @@ use device::Device;
 use forward::Forwarder;
 use hidden::Hidden;
 use parking_lot::Mutex;
-use pump::Pump;
+use request_loop::RequestLoop;
 use std::sync::Arc;
 
 /// Serves the mount until it is taken away. The calling thread runs the request loop.
@@ -61,7 +61,7 @@ pub(crate) fn serve(device: Arc<Device>, client: Arc<VolumeClient>, hidden: Arc<
     });
     connect_page_rights(&client, &device);
     sizes::follow(&client, &aside);
-    Pump::new(device, client, hidden, fuser.clone()).run();
+    RequestLoop::new(device, client, hidden, fuser.clone()).run();
     fuser.drain();
     Ok(())
 }

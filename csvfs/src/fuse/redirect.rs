@@ -1,5 +1,5 @@
-//! Redirected reads and writes that the pump starts itself: block-redirected under a layout that is held, fs-redirected
-//! by file offset. The pump takes in their ends too and answers the kernel; nobody waits for them.
+//! Redirected reads and writes that the request loop starts itself: block-redirected under a layout that is held, fs-redirected
+//! by file offset. The request loop takes in their ends too and answers the kernel; nobody waits for them.
 //!
 //! What is more than plain, and whatever does not succeed at the first try, goes the blocking way ([`super::slow`]), which
 //! repeats it: the same bytes at the same place.

@@ -1,15 +1,15 @@
-//! Whether the pump goes on looking for work or sleeps.
+//! Whether the request loop goes on looking for work or sleeps.
 //!
 //! Waking a sleeping processor costs about as much as [`SPIN`] in a virtual machine, so a spin pays when the
 //! program runs on another processor (decision 004). When the scheduler has put both on one, the spin keeps
 //! the program from making the very request that it waits for. Every spin is in vain then, which is how the
-//! pump finds that out.
+//! request loop finds that out.
 
 use std::time::{Duration, Instant};
 
-/// The pump looks for the next request for so long. A longer time is not paid back.
+/// The request loop looks for the next request for so long. A longer time is not paid back.
 const SPIN: Duration = Duration::from_micros(20);
-/// After so many spins in a row that have found nothing, the pump sleeps at once.
+/// After so many spins in a row that have found nothing, the request loop sleeps at once.
 const IN_VAIN_MAX: u32 = 6;
 /// It then spins before one in so many sleeps, since the scheduler may have moved the program. The number
 /// is odd because an I/O may have two sleeps, and a spin for the LUN says nothing.
@@ -19,19 +19,19 @@ const PROBE_EVERY: u32 = 31;
 pub(super) struct Spin {
     /// When the spin that is under way has begun.
     since: Option<Instant>,
-    /// The pump has slept so often since a spin has last found something.
+    /// The request loop has slept so often since a spin has last found something.
     in_vain: u32,
 }
 
 impl Spin {
-    /// The pump has found work.
+    /// The request loop has found work.
     pub(super) fn found(&mut self) {
         if self.since.take().is_some() {
             self.in_vain = 0;
         }
     }
 
-    /// The pump has found nothing, though a request is likely to be near. With false it is to sleep.
+    /// The request loop has found nothing, though a request is likely to be near. With false it is to sleep.
     pub(super) fn goes_on(&mut self, now: Instant) -> bool {
         let is_worth_it = self.in_vain < IN_VAIN_MAX || self.in_vain.is_multiple_of(PROBE_EVERY);
         if is_worth_it && now < *self.since.get_or_insert(now) + SPIN {
@@ -46,7 +46,7 @@ impl Spin {
 mod tests {
     use super::*;
 
-    /// Waits for a request that comes only while the pump sleeps. True when the pump has spun for it.
+    /// Waits for a request that comes only while the request loop sleeps. True when the request loop has spun for it.
     fn waits_in_vain(spin: &mut Spin) -> bool {
         let now = Instant::now();
         let has_spun = spin.goes_on(now);

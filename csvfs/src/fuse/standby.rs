@@ -2,13 +2,13 @@
 //!
 //! ```text
 //! one thread:      takes requests ── lone I/O, in line ────────── (it ends late) ── answers it ── stands by
-//!                                       │ leaves the pump here
-//! the other one:   stands by ───────────┴─ (50 ms later) takes the pump ── takes requests ── ...
+//!                                       │ leaves the request loop here
+//! the other one:   stands by ───────────┴─ (50 ms later) takes the request loop ── takes requests ── ...
 //! ```
 //!
 //! A LUN may stand still for as long as it likes (a path that queues, a storage that restarts), and with it
 //! the thread that waits for it. Metadata, other files and other ways to the data must not. So the thread
-//! leaves the pump behind for whoever stands by; most of the time it takes it back itself a moment later,
+//! leaves the request loop behind for whoever stands by; most of the time it takes it back itself a moment later,
 //! which costs two locks that nobody else wants.
 //!
 //! Nobody stands by before the late I/O is over, and for [`CALM`] after that: meanwhile nothing may be done
@@ -25,7 +25,7 @@ const CALM: Duration = Duration::from_secs(10);
 /// After so many looks at nothing the thread that stands by sleeps until the next I/O in line.
 const LOOKS_MAX: u32 = 20;
 
-/// See the module; `P` is the pump.
+/// See the module; `P` is the request loop.
 #[derive(Debug)]
 pub(super) struct Standby<P> {
     /// Somebody stands by.
@@ -63,13 +63,13 @@ impl<P> Standby<P> {
         !std::mem::replace(&mut self.state.lock().has_second, true)
     }
 
-    /// Leaves the pump here while `io` runs. `None`: another thread has taken it meanwhile.
+    /// Leaves the request loop here while `io` runs. `None`: another thread has taken it meanwhile.
     ///
     /// The second thread may have exited just before, so `io` must check [`Standby::is_ready`] again. It does not exit during `io`.
-    pub(super) fn during<T>(&self, pump: P, io: impl FnOnce() -> T) -> (Option<P>, T) {
+    pub(super) fn during<T>(&self, request_loop: P, io: impl FnOnce() -> T) -> (Option<P>, T) {
         {
             let mut state = self.state.lock();
-            state.left = Some(pump);
+            state.left = Some(request_loop);
             state.count += 1;
             if std::mem::take(&mut state.asleep) {
                 self.changed.notify_one();
@@ -79,7 +79,7 @@ impl<P> Standby<P> {
         (self.state.lock().left.take(), done)
     }
 
-    /// Stands by until an I/O in line is late, and takes the pump; `None` when the connection is over.
+    /// Stands by until an I/O in line is late, and takes the request loop; `None` when the connection is over.
     /// `late`: the caller comes from such an I/O. The second thread passes `idle_limit`, and gets `None` after that time without I/O.
     pub(super) fn take(&self, late: bool, idle_limit: Option<Duration>) -> Option<P> {
         let mut state = self.state.lock();
@@ -129,16 +129,16 @@ mod tests {
     use std::sync::mpsc::channel;
 
     #[test]
-    fn an_io_that_is_late_loses_the_pump_and_others_do_not() {
+    fn an_io_that_is_late_loses_the_request_loop_and_others_do_not() {
         let standby = Standby::default();
         assert!(!standby.is_ready(), "nobody stands by");
         std::thread::scope(|threads| {
             let (taken, is_taken) = channel();
             let standby = &standby;
             let other = threads.spawn(move || {
-                let pump = standby.take(false, None);
+                let request_loop = standby.take(false, None);
                 taken.send(()).unwrap();
-                pump
+                request_loop
             });
             while !standby.is_ready() {
                 std::thread::yield_now();
@@ -146,8 +146,8 @@ mod tests {
             for _ in 0..1000 {
                 assert_eq!(standby.during("pump", || 7), (Some("pump"), 7));
             }
-            let (pump, ()) = standby.during("pump", || is_taken.recv().unwrap());
-            assert_eq!(pump, None);
+            let (request_loop, ()) = standby.during("pump", || is_taken.recv().unwrap());
+            assert_eq!(request_loop, None);
             assert!(!standby.is_ready(), "the other one must not wait for a LUN now");
             assert_eq!(other.join().unwrap(), Some("pump"));
             let late = threads.spawn(|| standby.take(true, None));
@@ -172,12 +172,12 @@ mod tests {
             while !standby.state.lock().asleep {
                 std::thread::sleep(PATIENCE);
             }
-            let (pump, ()) = standby.during(1, || {
+            let (request_loop, ()) = standby.during(1, || {
                 while standby.is_ready() {
                     std::thread::yield_now();
                 }
             });
-            assert_eq!((pump, other.join().unwrap()), (None, Some(1)));
+            assert_eq!((request_loop, other.join().unwrap()), (None, Some(1)));
         });
     }
 }

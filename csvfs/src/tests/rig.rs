@@ -133,7 +133,7 @@ impl Node {
             modes: Modes::new(Some(Arc::new(Lun::open(lun, Default::default()).unwrap())), events.clone()),
             events,
             maps: LayoutMaps::new(1 << 20),
-            book: Arc::default(),
+            restart_file: Arc::default(),
         }));
         let (kernel, dropped) = mpsc::channel();
         client.kernel.connect(move |nodeid, range| _ = kernel.send((nodeid, range)));

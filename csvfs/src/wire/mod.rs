@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  node                                                          coordinator
-//!  gRPC, TLS ── pipe ── carried.rs ── csv-smbc ══ SMB ══ smbd ── FUSE, pump ── served.rs ── pipe ── TLS, gRPC
+//!  gRPC, TLS ── pipe ── carried.rs ── csv-smbc ══ SMB ══ smbd ── FUSE, request loop ── served.rs ── pipe ── TLS, gRPC
 //! ```
 //!
 //! The file is `/.csvfs/wire-<connection>`, where the node takes a random name for each connection. Its

@@ -105,10 +105,10 @@ fn what_make_written_returned_survives_a_crash() {
         let range = ByteRange::new(0, 4 * MIB);
         rig.fs().sizes().set_logical_size(file, 0).unwrap();
         rig.fs().space().make_written(file, range).unwrap();
-        let lent = rig.fs().space().map(file, range).unwrap();
+        let granted = rig.fs().space().map(file, range).unwrap();
         rig.fs().crash().unwrap();
         rig.remount();
-        assert_eq!(rig.fs().space().map(file, range).unwrap(), lent);
+        assert_eq!(rig.fs().space().map(file, range).unwrap(), granted);
         assert_eq!(rig.fs().attr(file).unwrap().size, 0);
     });
 }

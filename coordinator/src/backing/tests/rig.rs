@@ -67,7 +67,7 @@ impl Rig {
         self.fs = Some(self.try_mount(false).unwrap());
     }
 
-    /// A child that another test has just forked holds our descriptors, hence the former mount, until its exec.
+    /// A child that another test has just forked holds our descriptors, hence the previous mount, until its exec.
     /// Nothing tells when that is.
     pub(super) fn try_mount(&self, read_only: bool) -> Result<BackingFs, MountError> {
         let deadline = Instant::now() + Duration::from_secs(10);

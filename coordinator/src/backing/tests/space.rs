@@ -1,4 +1,4 @@
-//! What is lent: where it lies, that it is zeros, and that the page cache hides nothing.
+//! What is granted: where it lies, that it is zeros, and that the page cache hides nothing.
 
 use super::data::pattern;
 use super::rig::run;
@@ -215,7 +215,7 @@ fn a_dropped_cache_hides_nothing() {
 }
 
 #[test]
-fn data_inside_the_inode_is_not_lent() {
+fn data_inside_the_inode_is_not_granted() {
     csv_test_support::unless_privileged();
     let mut rig = Rig::formatted(FsKind::Ext4, &["-O", "inline_data"]);
     rig.mount();
@@ -289,12 +289,12 @@ fn blocks_from_the_store_are_zeros_that_are_not_written_again() {
     // The store runs out in the middle of this.
     let all = ByteRange::new(0, 40 * MIB);
     rig.fs().space().make_written(file, all).unwrap();
-    let lent = rig.fs().space().map(file, all).unwrap();
-    assert!(bytes_on_lun(&rig, &lent).iter().all(|byte| *byte == 0));
+    let granted = rig.fs().space().map(file, all).unwrap();
+    assert!(bytes_on_lun(&rig, &granted).iter().all(|byte| *byte == 0));
     assert!(tend(&rig) > 0);
     rig.fs().crash().unwrap();
     rig.remount();
-    assert_eq!(rig.fs().space().map(file, all).unwrap(), lent);
+    assert_eq!(rig.fs().space().map(file, all).unwrap(), granted);
 }
 
 #[test]

@@ -77,7 +77,7 @@ impl Attributes {
 
     /// As `Attributes::known_attr`, for an answer that the kernel may keep.
     pub(crate) fn attr_for_kernel(&self, inode: &Inode) -> Option<proto::Attr> {
-        self.known_attr(inode).and_then(|_| self.meta.lend_attr(inode.file, inode.nodeid))
+        self.known_attr(inode).and_then(|_| self.meta.expose_attr(inode.file, inode.nodeid))
     }
 
     /// As `Attributes::known_attr`, if the kernel has not been told them yet.
@@ -98,7 +98,7 @@ impl Attributes {
         let Known::File(known) = self.meta.name(at.dir, at.name)? else { return None };
         let inode = self.inodes.by_file(proto::file_id(known.file).ok()?)?;
         self.known_attr(&inode)?;
-        let attr = self.meta.lend_entry(at, inode.file, inode.nodeid, thread)?;
+        let attr = self.meta.expose_entry(at, inode.file, inode.nodeid, thread)?;
         Some((self.inodes.reference_unless_other(inode.file)?, attr))
     }
 

@@ -59,7 +59,7 @@ impl KernelNames {
     }
 
     /// May the kernel keep a name that `thread` has asked for? Then that is noted. Thread 0 is one that csvfs cannot see.
-    pub(super) fn lend(&mut self, now: Instant, dir: FileId, thread: u32) -> bool {
+    pub(super) fn expose(&mut self, now: Instant, dir: FileId, thread: u32) -> bool {
         self.tidy(now);
         let is_full = self.dirs.len().max(self.unheard.len()) >= RECORDS_MAX;
         if thread == 0 || is_full || self.stale_for(now, dir).is_some() || self.is_restless(now, dir) {
@@ -73,8 +73,8 @@ impl KernelNames {
 
     /// A thread waits for the answer to a new request, so it has taken the one before.
     pub(super) fn heard(&mut self, now: Instant, thread: u32) {
-        if let Some((dir, lent_at)) = self.unheard.remove(&thread) {
-            self.keep_until(now, dir, (now + KEPT_MAX).min(lent_at + FORGOTTEN));
+        if let Some((dir, exposed_at)) = self.unheard.remove(&thread) {
+            self.keep_until(now, dir, (now + KEPT_MAX).min(exposed_at + FORGOTTEN));
         }
     }
 
@@ -162,23 +162,23 @@ mod tests {
     #[test]
     fn a_change_has_programs_wait_once_and_only_there() {
         let (mut names, now) = (KernelNames::default(), Instant::now());
-        assert!(names.lend(now, dir(1), 7) && names.lend(now, dir(2), 7));
+        assert!(names.expose(now, dir(1), 7) && names.expose(now, dir(2), 7));
         names.changed(now, dir(1));
         assert_eq!((names.stale_for(now, dir(1)), names.stale_for(now, dir(2))), (Some(KEPT_MAX), None));
         let later = now + KEPT_MAX;
-        assert!(!names.lend(later, dir(1), 7));
+        assert!(!names.expose(later, dir(1), 7));
         names.changed(later, dir(1));
         assert_eq!(names.stale_for(later, dir(1)), None);
-        assert!(names.lend(later + CALM, dir(1), 7));
+        assert!(names.expose(later + CALM, dir(1), 7));
         assert_eq!(names.stale_for(later + CALM, dir(1)), None);
     }
 
     #[test]
     fn records_are_bounded_and_come_free() {
         let (mut names, now) = (KernelNames::default(), Instant::now());
-        let lent = (0..2 * RECORDS_MAX as u64).filter(|ino| names.lend(now, dir(*ino), 7)).count();
-        assert_eq!(lent, RECORDS_MAX);
-        assert!(names.lend(now + FORGOTTEN, dir(0), 7));
+        let exposed = (0..2 * RECORDS_MAX as u64).filter(|ino| names.expose(now, dir(*ino), 7)).count();
+        assert_eq!(exposed, RECORDS_MAX);
+        assert!(names.expose(now + FORGOTTEN, dir(0), 7));
     }
 
     /// A name as the kernel has it.
@@ -186,7 +186,7 @@ mod tests {
     struct Dentry {
         dir: FileId,
         /// News of a change there may come after the name has left.
-        lent_in: FileId,
+        exposed_in: FileId,
         until: Instant,
         is_wrong: bool,
     }
@@ -202,14 +202,14 @@ mod tests {
                 let (one, other, time) = (dir(one), dir(other), Duration::from_millis(ms));
                 let runs = runs_at[thread as usize] <= now;
                 match what {
-                    0 if runs && names.lend(now, one, thread) => {
+                    0 if runs && names.expose(now, one, thread) => {
                         runs_at[thread as usize] = now + time;
-                        kernel.push(Dentry { dir: one, lent_in: one, until: now + time + KEPT_MAX, is_wrong: false });
+                        kernel.push(Dentry { dir: one, exposed_in: one, until: now + time + KEPT_MAX, is_wrong: false });
                     }
                     1 if runs => names.heard(now, thread),
                     2 => {
                         names.changed(now, one);
-                        kernel.iter_mut().for_each(|name| name.is_wrong |= name.dir == one || name.lent_in == one);
+                        kernel.iter_mut().for_each(|name| name.is_wrong |= name.dir == one || name.exposed_in == one);
                     }
                     3 if one != other => {
                         let is_leased = ms % 2 == 0;

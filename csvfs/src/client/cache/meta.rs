@@ -70,9 +70,9 @@ impl Names {
 struct Leased {
     attr: proto::Attr,
     /// Under which number the kernel was granted them last, and when.
-    lent: Option<(u64, Instant)>,
+    exposed: Option<(u64, Instant)>,
     /// The directory of the name along with which they were granted.
-    lent_in: Option<FileId>,
+    exposed_in: Option<FileId>,
     /// This node has just made it. Such a directory is about to be filled, and its listing is short.
     is_new: bool,
     /// The kernel has not been told these values, and must have been before they are granted.
@@ -163,7 +163,7 @@ impl InDir<'_> {
 
 impl MetaCache {
     /// Begins to grant to the kernel. `inherited` are the inodes of which a previous csvfs may have granted it something.
-    pub(crate) fn lend_to(&self, kernel: Box<dyn Kernel>, inherited: &[std::sync::Arc<Inode>]) {
+    pub(crate) fn expose_to(&self, kernel: Box<dyn Kernel>, inherited: &[std::sync::Arc<Inode>]) {
         let mut tables = self.tables.lock();
         if !inherited.is_empty() {
             tables.kernel_names.inherit(Instant::now());
@@ -186,13 +186,13 @@ impl MetaCache {
 
     /// Attributes that the kernel may keep for its inode `nodeid`. They are only for answers about an inode that it has already: one
     /// that is made of an answer could not be found if they had to be taken back just then.
-    pub(crate) fn lend_attr(&self, file: FileId, nodeid: u64) -> Option<proto::Attr> {
+    pub(crate) fn expose_attr(&self, file: FileId, nodeid: u64) -> Option<proto::Attr> {
         let (mut tables, now) = (self.tables.lock(), Instant::now());
         if tables.kernel_names.stale_for(now, file).is_some() {
             return None;
         }
         let leased = tables.attrs.get_mut(&file).filter(|leased| !leased.is_news)?;
-        leased.lent = Some((nodeid, now));
+        leased.exposed = Some((nodeid, now));
         Some(leased.attr)
     }
 
@@ -213,15 +213,15 @@ impl MetaCache {
     }
 
     /// May the kernel keep that a name stands for this file? `thread` has asked for it.
-    pub(crate) fn lend_name(&self, at: InDir<'_>, file: FileId, thread: u32) -> bool {
+    pub(crate) fn expose_name(&self, at: InDir<'_>, file: FileId, thread: u32) -> bool {
         let mut tables = self.tables.lock();
         tables.name(at.dir, at.name) == Some(Some(file))
-            && tables.kernel_names.lend(Instant::now(), at.dir, thread)
+            && tables.kernel_names.expose(Instant::now(), at.dir, thread)
     }
 
-    /// Lends a name together with the attributes of its file, which the kernel has had as its inode `nodeid`. Only for regular files
+    /// Grants a name together with the attributes of its file, which the kernel has had as its inode `nodeid`. Only for regular files
     /// with one name: should that inode be gone just now, all ways to the next one must be known.
-    pub(crate) fn lend_entry(
+    pub(crate) fn expose_entry(
         &self,
         at: InDir<'_>,
         file: FileId,
@@ -232,10 +232,10 @@ impl MetaCache {
         let is_named = tables.name(at.dir, at.name) == Some(Some(file));
         let leased = tables.attrs.get_mut(&file).filter(|leased| !leased.is_news)?;
         let is_plain = leased.attr.mode & libc::S_IFMT == libc::S_IFREG && leased.attr.nlink == 1;
-        if !is_named || !is_plain || !tables.kernel_names.lend(now, at.dir, thread) {
+        if !is_named || !is_plain || !tables.kernel_names.expose(now, at.dir, thread) {
             return None;
         }
-        (leased.lent, leased.lent_in) = (Some((nodeid, now)), Some(at.dir));
+        (leased.exposed, leased.exposed_in) = (Some((nodeid, now)), Some(at.dir));
         Some(leased.attr)
     }
 
@@ -488,7 +488,7 @@ impl Tables {
         if self.attrs.len() >= ATTRS_MAX {
             self.drop_attrs();
         }
-        let first = Leased { attr, lent: None, lent_in: None, is_new: false, is_news: false };
+        let first = Leased { attr, exposed: None, exposed_in: None, is_new: false, is_news: false };
         let leased = self.attrs.entry(file).or_insert(first);
         leased.attr = attr;
         leased
@@ -506,7 +506,7 @@ impl Tables {
         self.changes.note_all();
         self.listings = Listings::default();
         for leased in std::mem::take(&mut self.attrs).into_values() {
-            if leased.lent.is_some_and(|(_, at)| at.elapsed() < FORGOTTEN) {
+            if leased.exposed.is_some_and(|(_, at)| at.elapsed() < FORGOTTEN) {
                 self.take_back(&leased);
             }
         }
@@ -514,9 +514,9 @@ impl Tables {
 
     /// Takes attributes out of the kernel. Without an inode it may be about to make one of them; they run out with their name then.
     fn take_back(&mut self, leased: &Leased) {
-        let (Some((nodeid, at)), Some(kernel)) = (leased.lent, &self.kernel) else { return };
+        let (Some((nodeid, at)), Some(kernel)) = (leased.exposed, &self.kernel) else { return };
         if !kernel.drop_attr(nodeid)
-            && let Some(dir) = leased.lent_in.filter(|_| at.elapsed() < FORGOTTEN)
+            && let Some(dir) = leased.exposed_in.filter(|_| at.elapsed() < FORGOTTEN)
         {
             self.missed_at = Some(Instant::now());
             self.wait_names_out(dir);
@@ -650,10 +650,10 @@ mod tests {
     fn attributes_that_cannot_be_taken_back_are_waited_out_with_their_name() {
         for (nodeid, waits) in [(70, false), (EVICTED, true)] {
             let (cache, (kernel, dropped)) = (MetaCache::default(), std::sync::mpsc::channel());
-            cache.lend_to(Box::new(kernel), &[]);
+            cache.expose_to(Box::new(kernel), &[]);
             let plain = proto::Attr { mode: libc::S_IFREG, nlink: 1, ..attr(7) };
             cache.learn_name(cache.ask(), file(2), &name("a"), Some((file(7), &plain)));
-            cache.lend_entry(InDir { dir: file(2), name: b"a" }, file(7), nodeid, 1).unwrap();
+            cache.expose_entry(InDir { dir: file(2), name: b"a" }, file(7), nodeid, 1).unwrap();
             cache.invalidate(file(7), false);
             assert_eq!(cache.stale_for(file(2)).is_some(), waits);
             cache.opens(nodeid);
@@ -674,22 +674,22 @@ mod tests {
         ];
         for (number, way) in ways.into_iter().enumerate() {
             let (cache, (kernel, dropped)) = (MetaCache::default(), std::sync::mpsc::channel());
-            cache.lend_to(Box::new(kernel), &[]);
+            cache.expose_to(Box::new(kernel), &[]);
             cache.learn_name(cache.ask(), file(2), &name("a"), Some((file(7), &attr(7))));
-            cache.lend_attr(file(7), 70).unwrap();
+            cache.expose_attr(file(7), 70).unwrap();
             way(&cache);
             assert_eq!(dropped.try_iter().collect::<Vec<_>>(), [70], "way {number}");
         }
     }
 
     #[test]
-    fn what_a_write_tells_is_shown_once_before_it_is_lent_and_not_kept_when_overtaken() {
+    fn what_a_write_tells_is_shown_once_before_it_is_exposed_and_not_kept_when_overtaken() {
         let cache = MetaCache::default();
         let asked = cache.ask();
         cache.written(asked, file(7), Some(attr(7)));
-        assert!(cache.lend_attr(file(7), 70).is_none());
+        assert!(cache.expose_attr(file(7), 70).is_none());
         assert!(cache.take_news(file(7)).is_some() && cache.take_news(file(7)).is_none());
-        assert!(cache.lend_attr(file(7), 70).is_some());
+        assert!(cache.expose_attr(file(7), 70).is_some());
         // This write was under way beside the first one, and may have come before it.
         cache.written(asked, file(7), Some(attr(7)));
         assert!(cache.attr(file(7)).is_none());
@@ -715,9 +715,9 @@ mod tests {
         });
         let needs_no_call = entries.map(|(text, _)| cache.name(dir, text.as_bytes()).is_some());
         assert_eq!(needs_no_call, [true, true, true, false, false]);
-        let is_lent = [5, 6, 7].map(|ino| cache.lend_attr(file(ino), ino).is_some());
-        assert_eq!(is_lent, [true, true, false]);
-        assert!(cache.take_news(file(7)).is_some() && cache.lend_attr(file(7), 7).is_some());
+        let is_exposed = [5, 6, 7].map(|ino| cache.expose_attr(file(ino), ino).is_some());
+        assert_eq!(is_exposed, [true, true, false]);
+        assert!(cache.take_news(file(7)).is_some() && cache.expose_attr(file(7), 7).is_some());
     }
 
     #[test]

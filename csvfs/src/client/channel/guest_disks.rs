@@ -3,7 +3,7 @@
 //! Their I/O waits without a time limit, every flush reports lost writes, and they fail for good if another node has opened the file
 //! for writing while this node had no session. [`crate::client::open::guest_claims`] exchanges that with the coordinator.
 
-use crate::book::{Book, Key, Kind};
+use crate::restart_file::{Key, Kind, RestartFile};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(crate) struct Candidate {
 #[derive(Debug, Default)]
 pub(crate) struct GuestDisks {
     handles: Mutex<HashMap<u64, Candidate>>,
-    book: Arc<Book>,
+    restart_file: Arc<RestartFile>,
 }
 
 /// QEMU's logs are opened for appending or only for writing.
@@ -41,14 +41,14 @@ fn key(handle: u64) -> Key {
 }
 
 impl GuestDisks {
-    pub(crate) fn of(book: Arc<Book>) -> GuestDisks {
-        GuestDisks { handles: Mutex::default(), book }
+    pub(crate) fn of(restart_file: Arc<RestartFile>) -> GuestDisks {
+        GuestDisks { handles: Mutex::default(), restart_file }
     }
 
     /// Registers a handle, with what a previous csvfs has recorded about it.
     pub(crate) fn opened(&self, handle: u64, flags: u32) {
         if is_candidate(flags) {
-            let bits = self.book.get(key(handle)).map_or(0, |words| words[FLAGS_WORD]);
+            let bits = self.restart_file.get(key(handle)).map_or(0, |words| words[FLAGS_WORD]);
             let (is_guest, was_away) = (bits & IS_GUEST != 0, bits & WAS_AWAY != 0);
             self.handles.lock().insert(handle, Candidate { is_guest, was_away, ..Candidate::default() });
         }
@@ -85,10 +85,10 @@ impl GuestDisks {
     }
 
     fn record(&self, handle: u64, candidate: Candidate) {
-        if let Some(mut words) = self.book.get(key(handle)) {
+        if let Some(mut words) = self.restart_file.get(key(handle)) {
             words[FLAGS_WORD] =
                 u64::from(candidate.is_guest) * IS_GUEST + u64::from(candidate.was_away) * WAS_AWAY;
-            self.book.put(key(handle), words);
+            self.restart_file.put(key(handle), words);
         }
     }
 }
@@ -101,16 +101,16 @@ mod tests {
     fn the_next_csvfs_knows_which_disks_are_unconfirmed() {
         let dir = tempfile::tempdir().unwrap();
         let (path, flags) = (dir.path().join("book"), libc::O_RDWR.cast_unsigned());
-        let first = GuestDisks::of(Arc::new(Book::begin(&path).unwrap()));
+        let first = GuestDisks::of(Arc::new(RestartFile::begin(&path).unwrap()));
         for handle in 1..=3 {
-            first.book.put(key(handle), crate::book::value([7]));
+            first.restart_file.put(key(handle), crate::restart_file::value([7]));
             first.opened(handle, flags);
             first.update(handle, |candidate| candidate.is_guest = handle < 3);
         }
         first.session_lost();
         first.update(1, |candidate| candidate.was_away = false);
 
-        let next = GuestDisks::of(Arc::new(Book::go_on(&path).unwrap()));
+        let next = GuestDisks::of(Arc::new(RestartFile::go_on(&path).unwrap()));
         let found = [1, 2, 3].map(|handle| {
             next.opened(handle, flags);
             next.get(handle).map(|candidate| (candidate.is_guest, candidate.was_away)).unwrap()

@@ -11,14 +11,14 @@
 //! program is killed, or waits for a lock and gets a signal ([`signals`]), a call that was not sent ends at once with
 //! EINTR; one that was sent is cancelled at the coordinator.
 //!
-//! One that is given up after it was sent is withdrawn ([`doubts`]).
+//! One that is given up after it was sent is withdrawn ([`cancelled`]).
 //!
 //! What a previous csvfs had sent for a request that the kernel sends again goes out under its number ([`Unanswered`]).
 //!
 //! A call ends in a thread that waits ([`Channel::call`]) or in a function that is run where the reply arrived
 //! ([`Channel::start`]): the second kind costs no switch to another thread, and its function must not block.
 
-mod doubts;
+mod cancelled;
 pub(crate) mod guest_disks;
 mod offline;
 mod signals;
@@ -168,7 +168,7 @@ struct State {
     /// Blocking locks among the calls, by user; they do not count as calls under way.
     lock_waits: HashMap<u32, usize>,
     /// Abandoned ones among the calls.
-    doubts: Arc<AtomicUsize>,
+    cancelled: Arc<AtomicUsize>,
     /// The thread of `watch` is going to look at the deadlines by itself.
     watched: bool,
     /// The coordinator does not have the replies of a previous csvfs any more.
@@ -228,7 +228,7 @@ impl State {
 
     fn remove(&mut self, id: u64) -> Option<Pending> {
         let pending = self.calls.remove(&id)?;
-        self.doubts.fetch_sub(usize::from(pending.abandoned), Ordering::Release);
+        self.cancelled.fetch_sub(usize::from(pending.abandoned), Ordering::Release);
         self.leave_lock_wait(&pending.call);
         Some(pending)
     }
@@ -272,8 +272,8 @@ pub(crate) struct Channel {
     room: Condvar,
     /// The outcome of a call that was given up is known.
     settled: Condvar,
-    /// `State::doubts`, for those who only look.
-    doubts: Arc<AtomicUsize>,
+    /// `State::cancelled`, for those who only look.
+    cancelled: Arc<AtomicUsize>,
     deadlines: Condvar,
     /// Runs [`Channel::watch`].
     watcher: OnceLock<Service>,
@@ -334,7 +334,7 @@ impl Channel {
     ) -> Channel {
         let state = State { epoch, ..State::default() };
         Channel {
-            doubts: state.doubts.clone(),
+            cancelled: state.cancelled.clone(),
             state: Mutex::new(state),
             open: AtomicBool::new(false),
             broken_at_ms: AtomicU64::new(0),
@@ -694,7 +694,7 @@ impl Channel {
                 state.early_interrupts.clear();
             }
             state.early_interrupts.insert(request, signal);
-            if self.has_doubts() {
+            if self.has_cancelled() {
                 self.settled.notify_all();
             }
             return false;

@@ -300,7 +300,7 @@ fn a_change_that_was_given_up_is_never_sent_again() {
     let third = Arc::new(FakeLink::default());
     channel.linked(third.clone(), Epoch(2));
     channel.open(false);
-    assert!(calls(&third).is_empty() && !channel.has_doubts());
+    assert!(calls(&third).is_empty() && !channel.has_cancelled());
 }
 
 #[test]

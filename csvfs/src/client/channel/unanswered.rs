@@ -8,7 +8,7 @@
 //! A request does not come again when its program was killed in between. What its call may have taken is
 //! given back then.
 
-use crate::book::{Book, Key, Kind, Value};
+use crate::restart_file::{Key, Kind, RestartFile, Value};
 use csv_proto as proto;
 use csv_types::FileId;
 use parking_lot::Mutex;
@@ -63,27 +63,31 @@ pub(crate) enum Taken {
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Unanswered {
-    book: Arc<Book>,
+    restart_file: Arc<RestartFile>,
     /// Requests with calls, for those who only look.
     any: AtomicUsize,
     by_request: Mutex<HashMap<u64, Vec<Noted>>>,
 }
 
 impl Unanswered {
-    /// With the calls of the previous process, if the book has any.
-    pub(crate) fn of(book: Arc<Book>) -> Unanswered {
+    /// With the calls of the previous process, if the restart state file has any.
+    pub(crate) fn of(restart_file: Arc<RestartFile>) -> Unanswered {
         let mut by_request: HashMap<u64, Vec<Noted>> = HashMap::new();
-        for (of, value) in book.all(Kind::Call) {
+        for (of, value) in restart_file.all(Kind::Call) {
             let noted = Noted { key: Key(Kind::Call, of), call: NotedCall::read(value), sent: Sent::Before };
             by_request.entry(of[0]).or_default().push(noted);
         }
-        Unanswered { book, any: AtomicUsize::new(by_request.len()), by_request: Mutex::new(by_request) }
+        Unanswered {
+            restart_file,
+            any: AtomicUsize::new(by_request.len()),
+            by_request: Mutex::new(by_request),
+        }
     }
 
     /// A call of a request is about to be sent. True when a previous process has sent it: it has the number of
     /// that time now.
     pub(crate) fn enter(&self, request: u64, call: &mut proto::Call) -> bool {
-        if request == 0 || !self.book.is_kept() {
+        if request == 0 || !self.restart_file.is_kept() {
             return false;
         }
         let Some((kind, detail)) = call.op.as_ref().and_then(kind_of) else { return false };
@@ -102,7 +106,7 @@ impl Unanswered {
         let noted = Noted { key, call: NotedCall::of(call), sent: Sent::Here };
         calls.retain(|old| old.key != key);
         calls.push(noted);
-        self.book.put(key, noted.call.write());
+        self.restart_file.put(key, noted.call.write());
         false
     }
 
@@ -114,7 +118,7 @@ impl Unanswered {
         let calls = self.by_request.lock().remove(&(request & !SENT_AGAIN));
         if let Some(calls) = calls {
             self.any.fetch_sub(1, Ordering::Relaxed);
-            calls.iter().for_each(|noted| self.book.remove(noted.key));
+            calls.iter().for_each(|noted| self.restart_file.remove(noted.key));
         }
     }
 
@@ -130,7 +134,7 @@ impl Unanswered {
         }
     }
 
-    fn former(&self, request: u64, of: impl Fn(&Noted) -> Option<u64>) -> Option<u64> {
+    fn previous(&self, request: u64, of: impl Fn(&Noted) -> Option<u64>) -> Option<u64> {
         if request & SENT_AGAIN == 0 {
             return None;
         }
@@ -144,18 +148,18 @@ impl Unanswered {
 
     /// The number of the open file that this request has made before, or was going to make.
     pub(crate) fn handle(&self, request: u64) -> Option<u64> {
-        self.former(request, |noted| (makes_handle(noted.key)).then_some(noted.call.handle))
+        self.previous(request, |noted| (makes_handle(noted.key)).then_some(noted.call.handle))
     }
 
     /// Was a name to be changed by this request when it was sent first? Then it may not stand for the same
     /// any more.
     pub(crate) fn has_renamed(&self, request: u64) -> bool {
-        self.former(request, |noted| (noted.key.1[1] == RENAME).then_some(0)).is_some()
+        self.previous(request, |noted| (noted.key.1[1] == RENAME).then_some(0)).is_some()
     }
 
     /// Has the previous csvfs sent this write to the coordinator? Then only the coordinator knows its outcome.
     pub(crate) fn has_sent_write(&self, request: u64) -> bool {
-        self.former(request, |noted| (noted.key.1[1] == WRITE).then_some(0)).is_some()
+        self.previous(request, |noted| (noted.key.1[1] == WRITE).then_some(0)).is_some()
     }
 
     /// All requests that the kernel sends again have come: calls of the others, with what they may have
@@ -172,7 +176,7 @@ impl Unanswered {
             is_back
         });
         drop(by_request);
-        left.iter().for_each(|noted| self.book.remove(noted.key));
+        left.iter().for_each(|noted| self.restart_file.remove(noted.key));
         left.iter().filter_map(|noted| Some((noted.call.id, taken(noted)?))).collect()
     }
 }
@@ -292,7 +296,7 @@ impl NotedCall {
         let (file, expect, lock) = (self.file, self.expect, self.lock);
         let generations = u64::from(file.generation) | u64::from(expect.generation) << 32;
         let kind = u64::from(lock.r#type) | u64::from(self.flock) << 32;
-        crate::book::value([
+        crate::restart_file::value([
             self.id,
             self.first_sent_unix_ms,
             file.ino,
@@ -336,7 +340,7 @@ mod tests {
     #[test]
     fn a_request_that_comes_again_has_the_calls_that_it_had() {
         let dir = tempfile::tempdir().unwrap();
-        let path = Book::path(dir.path(), "v");
+        let path = RestartFile::path(dir.path(), "v");
         let file = FileId { ino: 12, generation: 7 };
         let lock = proto::Lock { start: 3, end: 9, r#type: 1, pid: 55 };
         let setlk = proto::SetLock {
@@ -347,7 +351,7 @@ mod tests {
             ..Default::default()
         };
         {
-            let calls = Unanswered::of(Arc::new(Book::begin(&path).unwrap()));
+            let calls = Unanswered::of(Arc::new(RestartFile::begin(&path).unwrap()));
             assert!(!calls.enter(10, &mut call(1, unlink(Some(file)))));
             assert!(!calls.enter(12, &mut call(2, unlink(None))));
             calls.answered(12);
@@ -357,7 +361,7 @@ mod tests {
             assert!(!calls.enter(16, &mut call(4, Op::Setlk(setlk))));
             assert!(!calls.enter(0, &mut call(5, unlink(None))), "no request");
         }
-        let calls = Unanswered::of(Arc::new(Book::go_on(&path).unwrap()));
+        let calls = Unanswered::of(Arc::new(RestartFile::go_on(&path).unwrap()));
         assert_eq!(calls.handle(14 | SENT_AGAIN), None, "it has not come");
         [10, 14].into_iter().for_each(|request| calls.came(request | SENT_AGAIN));
         assert_eq!(calls.handle(14 | SENT_AGAIN), Some(77));
@@ -372,7 +376,7 @@ mod tests {
             "{left:?}"
         );
         calls.answered(10 | SENT_AGAIN);
-        let kept = calls.book.all(Kind::Call).len();
+        let kept = calls.restart_file.all(Kind::Call).len();
         assert_eq!(kept, 2, "the open that has come, and the second unlink");
     }
 }

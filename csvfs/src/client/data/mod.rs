@@ -1,5 +1,5 @@
 //! Reads and writes of file data, the whole way: layouts, direct or redirected I/O, small I/O through the
-//! coordinator, unaligned writes, appends. The hot path of the FUSE pump answers what a held layout allows at once
+//! coordinator, unaligned writes, appends. The hot path of the FUSE request loop answers what a held layout allows at once
 //! and sends everything else here, into a thread that may block.
 //!
 //! Each function is a loop: look at the mode, look at the layout, do the I/O or change what is in the way, look

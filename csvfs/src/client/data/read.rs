@@ -169,7 +169,7 @@ impl Reader {
             known
         } else {
             let asked = self.meta.ask();
-            let attr = match self.attrs.known_attr(inode).filter(|_| !self.chan.has_doubts()) {
+            let attr = match self.attrs.known_attr(inode).filter(|_| !self.chan.has_cancelled()) {
                 Some(leased) => leased,
                 None => attr_of(&self.chan.call(caller, Attributes::getattr_op(inode))?)?,
             };

@@ -1,7 +1,6 @@
 //! Sizes and times of what was written under a grant, and making it durable.
 
 use super::Services;
-use crate::book::Book;
 use crate::client::cache::meta::MetaCache;
 use crate::client::channel::{Answerer, Caller, Channel};
 use crate::client::inode::losses::Tell;
@@ -17,6 +16,7 @@ use crate::client::state::attached::Attached;
 use crate::client::state::lease::SessionLease;
 use crate::client::state::modes::Modes;
 use crate::events::Events;
+use crate::restart_file::RestartFile;
 use csv_proto as proto;
 use csv_types::Epoch;
 use parking_lot::MutexGuard;
@@ -43,7 +43,7 @@ pub(crate) struct Syncer {
     modes: Arc<Modes>,
     attached: Arc<Attached>,
     events: Arc<Events>,
-    book: Arc<Book>,
+    restart_file: Arc<RestartFile>,
     lease: Arc<SessionLease>,
     meta: Arc<MetaCache>,
     guests: Arc<GuestClaims>,
@@ -61,7 +61,7 @@ impl Syncer {
             modes: base.modes.clone(),
             attached: base.attached.clone(),
             events: base.events.clone(),
-            book: base.book.clone(),
+            restart_file: base.restart_file.clone(),
             lease: base.lease.clone(),
             meta: lower.meta.clone(),
             guests: lower.guests.clone(),
@@ -115,7 +115,7 @@ impl Syncer {
                     io.cache.size_committed(size);
                 }
                 io.told.note(self.meta.ask(), None, mtime);
-                io.note(&self.book, inode.file);
+                io.note(&self.restart_file, inode.file);
                 Ok(())
             }
             Err(error) => {

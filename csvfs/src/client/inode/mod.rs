@@ -15,12 +15,12 @@ pub(crate) mod sectors;
 pub(crate) mod told;
 pub(crate) mod yielding;
 
-use crate::book::{Book, Key, Kind, Value, value};
 use crate::client::channel::unanswered::SENT_AGAIN;
 use crate::client::inode::losses::Losses;
 use crate::client::inode::mapped::Mapped;
 use crate::client::inode::preallocation::Preallocation;
 use crate::in_order::InOrder;
+use crate::restart_file::{Key, Kind, RestartFile, Value, value};
 use csv_layout::cache::{EofRight, LayoutCache};
 use csv_proto as proto;
 use csv_types::{Epoch, FileId};
@@ -119,7 +119,7 @@ pub(crate) struct FileIo {
     pub(crate) direct_write_time: Option<proto::Time>,
     /// The request of the last append that has moved the end of the file.
     pub(crate) appended: u64,
-    /// What the book says of this.
+    /// What the restart state file says of this.
     noted: Value,
 }
 
@@ -139,7 +139,7 @@ impl FileIo {
     }
 
     /// Notes for the next csvfs what only this node knows of the file, if that has changed. Under the lock under which it did.
-    pub(crate) fn note(&mut self, book: &Book, file: FileId) {
+    pub(crate) fn note(&mut self, restart_file: &RestartFile, file: FileId) {
         let eof = self.cache.eof_until_returned();
         let held = eof.map_or(0, |(_, eof)| if eof.dirty { HOLDS_END } else { HOLDS_END | SIZE_COMMITTED });
         let flags = held | if self.last_write().is_some() { WROTE } else { 0 };
@@ -150,7 +150,7 @@ impl FileIo {
         }
         self.noted = now;
         let key = Key(Kind::End, [file.ino, file.generation.into(), 0, 0]);
-        if now == Value::default() { book.remove(key) } else { book.put(key, now) }
+        if now == Value::default() { restart_file.remove(key) } else { restart_file.put(key, now) }
     }
 
     /// Is there something that the coordinator was not told?
@@ -262,7 +262,7 @@ pub(crate) struct InodeTable {
     written: Mutex<HashSet<FileId>>,
     /// Is the root known?
     has_root: (Mutex<bool>, Condvar),
-    book: Arc<Book>,
+    restart_file: Arc<RestartFile>,
 }
 
 impl InodeTable {
@@ -272,14 +272,14 @@ impl InodeTable {
     }
 
     /// With the inodes that a previous csvfs has noted, if there are any.
-    pub(crate) fn of(book: Arc<Book>) -> InodeTable {
-        let noted = book.all(Kind::Inode);
+    pub(crate) fn of(restart_file: Arc<RestartFile>) -> InodeTable {
+        let noted = restart_file.all(Kind::Inode);
         // The writes of an attached disk are not recorded while its table is loaded.
         let is_writable = |flags: u64| flags & u64::from(libc::O_ACCMODE.cast_unsigned()) != 0;
-        let open = book.all(Kind::Open).into_iter();
+        let open = restart_file.all(Kind::Open).into_iter();
         let writable: HashSet<u64> =
             open.filter_map(|(_, [ino, _, flags, ..])| is_writable(flags).then_some(ino)).collect();
-        let table = InodeTable { book, ..InodeTable::default() };
+        let table = InodeTable { restart_file, ..InodeTable::default() };
         for ([nodeid, ..], [ino, generation, count, is_synced, is_flushed, ..]) in noted {
             let file = FileId { ino, generation: u32::try_from(generation).unwrap_or_default() };
             if nodeid == ROOT {
@@ -306,7 +306,7 @@ impl InodeTable {
         let FileId { ino, generation } = inode.file;
         let is_flushed = !inode.is_unflushed.load(Ordering::Relaxed);
         let words = [ino, generation.into(), count, (!inode.is_unsynced()).into(), is_flushed.into()];
-        self.book.put(Key(Kind::Inode, [inode.nodeid, 0, 0, 0]), value(words));
+        self.restart_file.put(Key(Kind::Inode, [inode.nodeid, 0, 0, 0]), value(words));
     }
 
     /// Records for the next csvfs whether a crash of the coordinator or a failed flush could lose data of this file. Call it
@@ -421,7 +421,7 @@ impl InodeTable {
             self.note(inode, *references);
             return None;
         }
-        self.book.remove(Key(Kind::Inode, [nodeid, 0, 0, 0]));
+        self.restart_file.remove(Key(Kind::Inode, [nodeid, 0, 0, 0]));
         self.replaced.fetch_add(1, Ordering::Release);
         nodes.by_node.remove(&nodeid).map(|(inode, _)| inode)
     }
@@ -510,9 +510,9 @@ mod tests {
     #[test]
     fn after_a_restart_a_failed_flush_loses_only_files_that_may_be_unflushed() {
         let dir = tempfile::tempdir().unwrap();
-        let path = Book::path(dir.path(), "v");
-        let book = Arc::new(Book::begin(&path).unwrap());
-        let table = InodeTable::of(book.clone());
+        let path = RestartFile::path(dir.path(), "v");
+        let restart_file = Arc::new(RestartFile::begin(&path).unwrap());
+        let table = InodeTable::of(restart_file.clone());
         let files = [11, 12, 13, 14, 15].map(|ino| FileId { ino, generation: 1 });
         let [read, written, flushed, open, _of_earlier_release] = files.map(|file| table.reference(file));
         for inode in [&written, &flushed] {
@@ -524,21 +524,21 @@ mod tests {
         io.on_device.done(1);
         table.note_unsynced(flushed.file, &io);
         for (inode, flags) in [(&read, 0), (&open, 2)] {
-            book.put(Key(Kind::Open, [inode.file.ino, 0, 0, 0]), value([inode.file.ino, 1, flags]));
+            restart_file.put(Key(Kind::Open, [inode.file.ino, 0, 0, 0]), value([inode.file.ino, 1, flags]));
         }
-        book.put(Key(Kind::Inode, [15, 0, 0, 0]), value([15, 1, 1, 1]));
+        restart_file.put(Key(Kind::Inode, [15, 0, 0, 0]), value([15, 1, 1, 1]));
         for _restart in 0..2 {
-            let next = InodeTable::of(Arc::new(Book::go_on(&path).unwrap()));
+            let next = InodeTable::of(Arc::new(RestartFile::go_on(&path).unwrap()));
             let lost = files.map(|file| next.by_file(file).unwrap().io.lock().lose_device_cache());
             assert_eq!(lost, [false, true, false, true, true]);
-            next.book.remove(Key(Kind::Open, [14, 0, 0, 0]));
+            next.restart_file.remove(Key(Kind::Open, [14, 0, 0, 0]));
         }
     }
 
     #[test]
     fn after_a_restart_only_an_uncommitted_or_unknown_size_is_new() {
         let dir = tempfile::tempdir().unwrap();
-        let book = Book::begin(&Book::path(dir.path(), "v")).unwrap();
+        let restart_file = RestartFile::begin(&RestartFile::path(dir.path(), "v")).unwrap();
         let file = FileId { ino: 11, generation: 1 };
         let restarted = |noted| {
             let mut io = FileIo::default();
@@ -546,8 +546,8 @@ mod tests {
             io
         };
         let recorded = |io: &mut FileIo| {
-            io.note(&book, file);
-            book.get(Key(Kind::End, [11, 1, 0, 0])).unwrap()
+            io.note(&restart_file, file);
+            restart_file.get(Key(Kind::End, [11, 1, 0, 0])).unwrap()
         };
         let mut io = FileIo::default();
         io.cache.go_on(1, EofRight { size: 4096, alloc_end: 1 << 20, dirty: true });

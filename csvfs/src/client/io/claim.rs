@@ -26,7 +26,7 @@ enum State {
         _device: OwnedFd,
     },
     /// So many disks have direct tables.
-    Lent {
+    Granted {
         tables: u32,
         /// A mount waits for their end.
         is_wanted: bool,
@@ -77,50 +77,50 @@ impl Claim {
     /// Gives the claim up, and lets none be made: a mount needs the device.
     pub(crate) fn bar(&self) {
         match &mut *self.state.lock() {
-            State::Lent { is_wanted, .. } => *is_wanted = true,
+            State::Granted { is_wanted, .. } => *is_wanted = true,
             other @ (State::Free | State::Held { .. } | State::Barred) => *other = State::Barred,
         }
     }
 
     /// Is the file system mounted here, or about to be?
     pub(crate) fn is_barred(&self) -> bool {
-        matches!(*self.state.lock(), State::Barred | State::Lent { is_wanted: true, .. })
+        matches!(*self.state.lock(), State::Barred | State::Granted { is_wanted: true, .. })
     }
 
     /// Leaves the LUN to the device-mapper for one more table, if this csvfs has it to itself.
     #[must_use]
-    pub(crate) fn lend(&self) -> bool {
+    pub(crate) fn grant(&self) -> bool {
         match &mut *self.state.lock() {
-            held @ State::Held { .. } => *held = State::Lent { tables: 1, is_wanted: false },
-            State::Lent { tables, is_wanted: false } => *tables += 1,
-            State::Free | State::Barred | State::Lent { .. } => return false,
+            held @ State::Held { .. } => *held = State::Granted { tables: 1, is_wanted: false },
+            State::Granted { tables, is_wanted: false } => *tables += 1,
+            State::Free | State::Barred | State::Granted { .. } => return false,
         }
         true
     }
 
-    /// Ends what one [`Claim::lend`] began.
+    /// Ends what one [`Claim::grant`] began.
     pub(crate) fn take_back(&self) {
         let state = &mut *self.state.lock();
         match state {
-            State::Lent { tables: 1, is_wanted } => {
+            State::Granted { tables: 1, is_wanted } => {
                 *state = if *is_wanted { State::Barred } else { State::Free }
             }
-            State::Lent { tables, .. } => *tables -= 1,
+            State::Granted { tables, .. } => *tables -= 1,
             State::Free | State::Held { .. } | State::Barred => {}
         }
         self.returned.notify_all();
     }
 
     /// Has some disk a direct table?
-    pub(crate) fn is_lent(&self) -> bool {
-        matches!(*self.state.lock(), State::Lent { .. })
+    pub(crate) fn is_granted(&self) -> bool {
+        matches!(*self.state.lock(), State::Granted { .. })
     }
 
     /// Waits until no disk has a direct table, but no longer than `limit`.
     pub(crate) fn wait_returned(&self, limit: Duration) {
         self.returned.wait_while_for(
             &mut self.state.lock(),
-            |state| matches!(state, State::Lent { .. }),
+            |state| matches!(state, State::Granted { .. }),
             limit,
         );
     }
@@ -137,14 +137,14 @@ impl Claim {
     pub(crate) fn free(&self) {
         match &mut *self.state.lock() {
             barred @ State::Barred => *barred = State::Free,
-            State::Lent { is_wanted, .. } => *is_wanted = false,
+            State::Granted { is_wanted, .. } => *is_wanted = false,
             State::Free | State::Held { .. } => {}
         }
     }
 
     /// Has this csvfs the LUN to itself, on this node?
     pub(crate) fn is_held(&self) -> bool {
-        matches!(*self.state.lock(), State::Held { .. } | State::Lent { .. })
+        matches!(*self.state.lock(), State::Held { .. } | State::Granted { .. })
     }
 }
 
@@ -155,13 +155,13 @@ mod tests {
     #[test]
     fn no_table_comes_between_the_last_one_and_a_mount() {
         let claim = Claim::default();
-        assert!(!claim.lend(), "somebody else may have the LUN");
+        assert!(!claim.grant(), "somebody else may have the LUN");
         *claim.state.lock() = State::Held { _device: tempfile::tempfile().unwrap().into() };
-        assert!(claim.lend() && claim.lend());
+        assert!(claim.grant() && claim.grant());
         claim.bar();
         claim.take_back();
-        assert!(claim.is_lent() && claim.is_barred() && !claim.lend());
+        assert!(claim.is_granted() && claim.is_barred() && !claim.grant());
         claim.take_back();
-        assert!(!claim.is_lent() && claim.is_barred() && !claim.lend());
+        assert!(!claim.is_granted() && claim.is_barred() && !claim.grant());
     }
 }

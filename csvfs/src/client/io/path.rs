@@ -174,7 +174,7 @@ impl LunPath {
         }
         let Some(lun) = self.modes.lun() else { return };
         // When the LUN refuses a direct table, only the guest hears of it.
-        let is_registered = |()| if self.claim.is_lent() { lun.check_registered() } else { Ok(()) };
+        let is_registered = |()| if self.claim.is_granted() { lun.check_registered() } else { Ok(()) };
         match read_a_block(&lun).and_then(is_registered) {
             Ok(()) => self.claim_lun(),
             Err(error) => {

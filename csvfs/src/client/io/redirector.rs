@@ -57,7 +57,7 @@ impl Redirector {
     /// May a write or a call of this node still land whose outcome nobody knows (decisions 024 and 040)? Then
     /// nothing is written without waiting for that.
     pub(crate) fn has_unknown_outcomes(&self) -> bool {
-        self.smb_right.is_in_doubt() || self.chan.has_doubts()
+        self.smb_right.is_uncertain() || self.chan.has_cancelled()
     }
 
     /// What stands for the LUN on the share.
@@ -118,10 +118,10 @@ impl Redirector {
     /// # Errors
     /// EINTR; EIO when the coordinator does not answer in time.
     pub(crate) fn await_right(&self, caller: Caller) -> Result<(), Errno> {
-        if !self.smb_right.is_in_doubt() {
+        if !self.smb_right.is_uncertain() {
             return Ok(());
         }
-        self.request_right(|state| !state.asked && self.smb_right.is_in_doubt());
+        self.request_right(|state| !state.asked && self.smb_right.is_uncertain());
         let killed = std::cell::Cell::new(false);
         while !killed.get() {
             if let Some(outcome) = self.smb_right.renewal() {

@@ -8,7 +8,7 @@
 //! Such a write may still lie in a queue and arrive after its repetition. So its right is given up for the next one at
 //! once: the request for that goes ahead of any layout that is given back afterwards. Until it is answered this node
 //! writes nothing, by whatever way, and reads nothing that is not a hit of a layout. After the answer nothing can arrive
-//! any more (`coordinator/src/lending/smb_right.rs`).
+//! any more (`coordinator/src/granting/smb_right.rs`).
 
 use csv_proto as proto;
 use parking_lot::Mutex;
@@ -38,7 +38,7 @@ pub(super) struct State {
 #[derive(Debug, Default)]
 pub(crate) struct SmbRight {
     pub(super) state: Mutex<State>,
-    in_doubt: AtomicBool,
+    uncertain: AtomicBool,
 }
 
 impl SmbRight {
@@ -48,15 +48,15 @@ impl SmbRight {
     }
 
     /// May a write still arrive whose outcome this node does not know?
-    pub(crate) fn is_in_doubt(&self) -> bool {
-        self.in_doubt.load(Ordering::Acquire)
+    pub(crate) fn is_uncertain(&self) -> bool {
+        self.uncertain.load(Ordering::Acquire)
     }
 
     /// The outcome of the last renewal, or `None` while it is pending. It is read in one step, because another write may start
     /// the next renewal at any time, and that is not a failure.
     pub(super) fn renewal(&self) -> Option<Result<(), Errno>> {
         let state = self.state.lock();
-        (!state.asked).then(|| if self.is_in_doubt() { Err(Errno::IO) } else { Ok(()) })
+        (!state.asked).then(|| if self.is_uncertain() { Err(Errno::IO) } else { Ok(()) })
     }
 
     pub(super) fn path(&self, kind: &str, file: &str) -> SmbPath {
@@ -75,7 +75,7 @@ impl SmbRight {
         }
         state.number += 1;
         state.asked = true;
-        self.in_doubt.store(true, Ordering::Release);
+        self.uncertain.store(true, Ordering::Release);
         Some(state.number)
     }
 
@@ -87,7 +87,7 @@ impl SmbRight {
         state.asked = false;
         let errno = outcome.map(|reply| reply.errno);
         if errno == Ok(0) {
-            self.in_doubt.store(false, Ordering::Release);
+            self.uncertain.store(false, Ordering::Release);
         }
     }
 }
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_right_in_doubt_is_certain_again_when_the_last_one_asked_for_is_answered() {
+    fn a_right_uncertain_is_certain_again_when_the_last_one_asked_for_is_answered() {
         let right = SmbRight::default();
         right.state.lock().token = "abc".to_owned();
         let first = right.path("block", "");
@@ -110,12 +110,12 @@ mod tests {
         assert_eq!(right.next(|state| state.number == first.right), None, "void already");
         assert_eq!(right.next(|_| true), Some(2), "a new session");
         right.answered(1, Ok(proto::Reply::default()));
-        assert!(right.is_in_doubt());
+        assert!(right.is_uncertain());
         right.answered(2, Err(Errno::IO));
-        assert!(right.is_in_doubt() && !right.state.lock().asked);
+        assert!(right.is_uncertain() && !right.state.lock().asked);
         assert_eq!(right.next(|state| !state.asked), Some(3));
         right.answered(3, Ok(proto::Reply::default()));
-        assert!(!right.is_in_doubt());
+        assert!(!right.is_uncertain());
         assert_eq!(&*right.path("file", "-12-7").path, "/.csvfs/file-abc-12-7-3");
     }
 

@@ -1,6 +1,5 @@
 //! The layouts of this node: their use by I/O, and their return.
 
-use crate::book::Book;
 use crate::client::cache::kernel::KernelCache;
 use crate::client::cache::meta::MetaCache;
 use crate::client::channel::unanswered::SENT_AGAIN;
@@ -13,6 +12,7 @@ use crate::client::state::attached::Attached;
 use crate::client::state::modes::Modes;
 use crate::client::state::{Base, Counts, count};
 use crate::clock::{now_ms, proto_now};
+use crate::restart_file::RestartFile;
 use csv_layout::cache::{IoToken, Outcome, Return};
 use csv_proto as proto;
 use csv_proto::client_message::Body as Out;
@@ -34,7 +34,7 @@ pub(crate) struct LayoutClient {
     modes: Arc<Modes>,
     attached: Arc<Attached>,
     counts: Arc<Counts>,
-    book: Arc<Book>,
+    restart_file: Arc<RestartFile>,
     meta: Arc<MetaCache>,
     kernel: Arc<KernelCache>,
     files: Arc<OpenFiles>,
@@ -50,13 +50,13 @@ impl LayoutClient {
     ) -> Arc<LayoutClient> {
         Arc::new(LayoutClient {
             maps,
-            returned_sizes: ReturnedSizes::of(base.book.clone()),
+            returned_sizes: ReturnedSizes::of(base.restart_file.clone()),
             chan: base.chan.clone(),
             inodes: base.inodes.clone(),
             modes: base.modes.clone(),
             attached: base.attached.clone(),
             counts: base.counts.clone(),
-            book: base.book.clone(),
+            restart_file: base.restart_file.clone(),
             meta: meta.clone(),
             kernel: kernel.clone(),
             files: files.clone(),
@@ -103,7 +103,7 @@ impl LayoutClient {
         answer.seen_seq = io.cache.seen_seq();
         answer.mtime = io.last_write();
         io.wrote_at = None;
-        io.note(&self.book, inode.file);
+        io.note(&self.restart_file, inode.file);
         self.send_change(inode.file, Out::CommitAnswer(answer));
         io.told.note(self.meta.ask(), None, answer.mtime);
     }
@@ -118,7 +118,7 @@ impl LayoutClient {
             }
             let mtime = io.wrote_at.take();
             self.returned_sizes.record(file, back, now_ms());
-            io.note(&self.book, file);
+            io.note(&self.restart_file, file);
             self.send_return(file, back, mtime);
             io.told.note(self.meta.ask(), back.size, mtime);
         }
@@ -260,7 +260,7 @@ impl LayoutClient {
         if was_flushed {
             self.inodes.note_unsynced(inode.file, io);
         }
-        io.note(&self.book, inode.file);
+        io.note(&self.restart_file, inode.file);
     }
 
     /// The kernel forgot an inode: what is held of its layout goes back.
@@ -272,6 +272,6 @@ impl LayoutClient {
         io.cache.invalidate_all(&mut returns);
         self.send_returns(inode.file, &mut io, &returns);
         io.appended = 0;
-        io.note(&self.book, inode.file);
+        io.note(&self.restart_file, inode.file);
     }
 }

@@ -73,11 +73,11 @@ impl LayoutClient {
     }
 
     fn request_layout(&self, caller: Caller, inode: &Arc<Inode>, get: proto::LayoutGet) -> Result<(), Errno> {
-        let (receiver, book) = (inode.clone(), self.book.clone());
+        let (receiver, restart_file) = (inode.clone(), self.restart_file.clone());
         let on_reply = Box::new(move |reply: &proto::Reply, _| {
             let mut io = receiver.io.lock();
             receiver.take_layout_reply(&mut io, &get, reply);
-            io.note(&book, receiver.file);
+            io.note(&restart_file, receiver.file);
         });
         let outcome =
             self.chan.call_with(caller, Op::LayoutGet(get), Some(on_reply), self.chan.timeout(caller));
@@ -183,7 +183,7 @@ impl LayoutClient {
                 let mut io = receiver.io.lock();
                 if let Ok(reply) = &outcome {
                     receiver.take_layout_reply(&mut io, &get, reply);
-                    io.note(&client.book, receiver.file);
+                    io.note(&client.restart_file, receiver.file);
                 }
                 // What went wrong the writer finds out when it asks itself.
                 let got_little = match ahead {

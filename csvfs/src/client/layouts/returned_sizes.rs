@@ -4,8 +4,8 @@
 //! the session resumes. If it carries the only copy of a size, it is kept until the coordinator confirms that the size is in the
 //! file system. A session that ends before that may have lost the data past the previous size.
 
-use crate::book::{Book, Kind, file_of, of_file, value};
 use crate::client::inode::FileIo;
+use crate::restart_file::{Kind, RestartFile, file_of, of_file, value};
 use csv_layout::cache::Return;
 use csv_proto as proto;
 use csv_types::FileId;
@@ -29,19 +29,19 @@ struct Sent {
 pub(crate) struct ReturnedSizes {
     sent: Mutex<HashMap<FileId, Sent>>,
 
-    book: Arc<Book>,
+    restart_file: Arc<RestartFile>,
 }
 
 impl ReturnedSizes {
     /// Loads the returns of the previous csvfs.
-    pub(super) fn of(book: Arc<Book>) -> ReturnedSizes {
+    pub(super) fn of(restart_file: Arc<RestartFile>) -> ReturnedSizes {
         let mut sent = HashMap::new();
-        for ([ino, generation, ..], [size, up_to_seq, start, flag, ..]) in book.all(Kind::EndLeft) {
+        for ([ino, generation, ..], [size, up_to_seq, start, flag, ..]) in restart_file.all(Kind::EndLeft) {
             let record =
                 Sent { size, up_to_seq, start, recall_id: 0, needs_confirmation: flag != 0, at_ms: 0 };
             sent.insert(file_of(ino, generation), record);
         }
-        ReturnedSizes { sent: Mutex::new(sent), book }
+        ReturnedSizes { sent: Mutex::new(sent), restart_file }
     }
 
     /// The previous csvfs may have exited after it recorded a return, and before it cleared the record of the right.
@@ -49,7 +49,7 @@ impl ReturnedSizes {
         let Some((seq, _)) = io.cache.eof_until_returned() else { return };
         if self.sent.lock().get(&file).is_some_and(|record| seq <= record.up_to_seq) {
             io.cache.revoke();
-            io.note(&self.book, file);
+            io.note(&self.restart_file, file);
         }
     }
 
@@ -63,7 +63,7 @@ impl ReturnedSizes {
             return;
         }
         let (up_to_seq, start) = (back.up_to_seq, back.range.start);
-        self.book
+        self.restart_file
             .put(of_file(Kind::EndLeft, file), value([size, up_to_seq, start, needs_confirmation.into()]));
         sent.insert(
             file,
@@ -76,7 +76,7 @@ impl ReturnedSizes {
         let mut sent = self.sent.lock();
         if sent.get(&file).is_some_and(|record| record.up_to_seq <= up_to_seq) {
             sent.remove(&file);
-            self.book.remove(of_file(Kind::EndLeft, file));
+            self.restart_file.remove(of_file(Kind::EndLeft, file));
         }
     }
 
@@ -119,7 +119,7 @@ impl ReturnedSizes {
 
     fn forget(&self, is_done: impl Fn(&Sent) -> bool) {
         for (file, _) in self.sent.lock().extract_if(|_, record| is_done(record)) {
-            self.book.remove(of_file(Kind::EndLeft, file));
+            self.restart_file.remove(of_file(Kind::EndLeft, file));
         }
     }
 }
@@ -150,15 +150,15 @@ mod tests {
         resent.iter().map(|message| (message.size, message.up_to_seq, message.confirm_size)).collect()
     }
 
-    fn connected(book: Book) -> ReturnedSizes {
-        let sizes = ReturnedSizes::of(Arc::new(book));
+    fn connected(restart_file: RestartFile) -> ReturnedSizes {
+        let sizes = ReturnedSizes::of(Arc::new(restart_file));
         assert_eq!(new_session(&sizes), []);
         sizes
     }
 
     #[test]
     fn an_uncommitted_size_is_resent_until_its_own_confirmation() {
-        let sizes = connected(Book::default());
+        let sizes = connected(RestartFile::default());
         sizes.record(FILE, &back(7, true), 10);
         sizes.record(FILE, &back(7, false), 11);
         sizes.arrived_before(20);
@@ -173,7 +173,7 @@ mod tests {
     /// With another ID, the coordinator could free blocks that this node still reads.
     #[test]
     fn a_resent_return_names_its_recall() {
-        let sizes = connected(Book::default());
+        let sizes = connected(RestartFile::default());
         sizes.record(FILE, &Return { recall_id: 3, ..back(7, false) }, 10);
         let resent = sizes.welcomed(&proto::Welcome { resumed: true, ..Default::default() }, drop);
         assert_eq!(resent[0].recall_id, 3);
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn a_restart_keeps_only_a_right_that_was_granted_after_the_return() {
-        let sizes = connected(Book::default());
+        let sizes = connected(RestartFile::default());
         sizes.record(FILE, &back(7, true), 10);
         for (seq, own_size) in [(7, None), (8, Some(5000))] {
             let mut io = FileIo::default();
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn a_ping_suffices_for_a_committed_size() {
-        let sizes = connected(Book::default());
+        let sizes = connected(RestartFile::default());
         sizes.record(FILE, &back(7, false), 10);
         assert_eq!(new_session(&sizes), []);
         sizes.record(FILE, &back(8, false), 10);
@@ -206,15 +206,15 @@ mod tests {
     #[test]
     fn the_next_process_reports_an_unconfirmed_size_once() {
         let dir = tempfile::tempdir().unwrap();
-        let path = Book::path(dir.path(), "Volume1");
-        let restart = || ReturnedSizes::of(Arc::new(Book::go_on(&path).unwrap()));
-        connected(Book::begin(&path).unwrap()).record(FILE, &back(7, true), 10);
+        let path = RestartFile::path(dir.path(), "Volume1");
+        let restart = || ReturnedSizes::of(Arc::new(RestartFile::go_on(&path).unwrap()));
+        connected(RestartFile::begin(&path).unwrap()).record(FILE, &back(7, true), 10);
         assert_eq!(resume(&restart()), [(Some(5000), 7, true)]);
         assert_eq!(new_session(&restart()), [FILE]);
         assert_eq!(new_session(&restart()), []);
 
         // The record of an earlier release has three words.
-        Book::go_on(&path).unwrap().put(of_file(Kind::EndLeft, FILE), value([6000, 9, 4096]));
+        RestartFile::go_on(&path).unwrap().put(of_file(Kind::EndLeft, FILE), value([6000, 9, 4096]));
         assert_eq!(resume(&restart()), [(Some(6000), 9, false)]);
         assert_eq!(new_session(&restart()), []);
     }

@@ -7,7 +7,7 @@
 //! Besides, for every open file the owners that hold locks taken through it: the kernel tells the end of an open file, but
 //! not which owner its OFD locks had.
 
-use crate::book::{self, Book, Kind};
+use crate::restart_file::{self, Kind, RestartFile};
 use csv_proto as proto;
 use csv_types::FileId;
 use parking_lot::Mutex;
@@ -26,10 +26,10 @@ pub(crate) struct HeldLocks {
     granted: Mutex<BTreeMap<Key, Vec<proto::Lock>>>,
     /// Each with the handle of an open file.
     through: Mutex<BTreeSet<(u64, Key)>>,
-    book: Arc<Book>,
+    restart_file: Arc<RestartFile>,
 }
 
-/// In a book, what belongs to an owner; `more` tells the records of one owner apart.
+/// In a restart state file, what belongs to an owner; `more` tells the records of one owner apart.
 fn of_owner((file, flock, owner): Key, more: u64) -> [u64; 4] {
     [file.ino, u64::from(file.generation) | u64::from(flock) << 32, owner, more]
 }
@@ -45,8 +45,8 @@ fn low(word: u64) -> u32 {
 
 impl HeldLocks {
     /// With the locks that a previous csvfs has noted, if there are any.
-    pub(crate) fn of(book: Arc<Book>) -> HeldLocks {
-        let mut noted = book.all(Kind::Lock);
+    pub(crate) fn of(restart_file: Arc<RestartFile>) -> HeldLocks {
+        let mut noted = restart_file.all(Kind::Lock);
         noted.sort_unstable();
         let mut granted: BTreeMap<Key, Vec<proto::Lock>> = BTreeMap::new();
         for (of, [start, end, kind, pid, ..]) in noted {
@@ -54,39 +54,41 @@ impl HeldLocks {
             granted.entry(owner_of(of)).or_default().push(lock);
         }
         let through =
-            book.all(Kind::LockedThrough).into_iter().map(|(of, _)| (of[3], owner_of(of))).collect();
-        HeldLocks { granted: Mutex::new(granted), through: Mutex::new(through), book }
+            restart_file.all(Kind::LockedThrough).into_iter().map(|(of, _)| (of[3], owner_of(of))).collect();
+        HeldLocks { granted: Mutex::new(granted), through: Mutex::new(through), restart_file }
     }
 
     /// The list of an owner has changed, which had `before` entries.
     fn note(&self, key: Key, list: &[proto::Lock], before: usize) {
         for (at, lock) in (0..).zip(list) {
             let words = [lock.start, lock.end, lock.r#type.into(), lock.pid.into()];
-            self.book.put(book::Key(Kind::Lock, of_owner(key, at)), book::value(words));
+            self.restart_file
+                .put(restart_file::Key(Kind::Lock, of_owner(key, at)), restart_file::value(words));
         }
         for at in list.len()..before {
-            self.book.remove(book::Key(Kind::Lock, of_owner(key, at as u64)));
+            self.restart_file.remove(restart_file::Key(Kind::Lock, of_owner(key, at as u64)));
         }
     }
 
     /// Locks of open files that have come to their end, which the coordinator may not have been told yet.
     pub(crate) fn unlocking(&self) -> Vec<proto::SetLock> {
         let all = |pid| proto::Lock { start: 0, end: u64::MAX >> 1, r#type: UNLOCK, pid };
-        let noted = self.book.all(Kind::Unlocking).into_iter();
+        let noted = self.restart_file.all(Kind::Unlocking).into_iter();
         noted.map(|(of, [pid, ..])| request(owner_of(of), all(low(pid)), false)).collect()
     }
 
     /// The coordinator has taken a lock back.
     pub(crate) fn unlocked(&self, unlock: &proto::SetLock) {
         if let Ok(file) = proto::file_id(unlock.file) {
-            self.book.remove(book::Key(Kind::Unlocking, of_owner((file, unlock.flock, unlock.owner), 0)));
+            self.restart_file
+                .remove(restart_file::Key(Kind::Unlocking, of_owner((file, unlock.flock, unlock.owner), 0)));
         }
     }
 
     fn forget_through(&self, through: &mut BTreeSet<(u64, Key)>, of: Key) {
         through.retain(|(handle, key)| {
             if *key == of {
-                self.book.remove(book::Key(Kind::LockedThrough, of_owner(of, *handle)));
+                self.restart_file.remove(restart_file::Key(Kind::LockedThrough, of_owner(of, *handle)));
             }
             *key != of
         });
@@ -107,7 +109,7 @@ impl HeldLocks {
         }
         if !unlock {
             // Whatever the owner gave back before has come to the coordinator before this.
-            self.book.remove(book::Key(Kind::Unlocking, of_owner(key, 0)));
+            self.restart_file.remove(restart_file::Key(Kind::Unlocking, of_owner(key, 0)));
         }
         self.note(key, list, before);
         if list.is_empty() {
@@ -120,8 +122,10 @@ impl HeldLocks {
     /// The owner has taken a lock through this open file.
     pub(crate) fn taken_through(&self, handle: u64, file: FileId, flock: bool, owner: u64) {
         self.through.lock().insert((handle, (file, flock, owner)));
-        self.book
-            .put(book::Key(Kind::LockedThrough, of_owner((file, flock, owner), handle)), book::value([1]));
+        self.restart_file.put(
+            restart_file::Key(Kind::LockedThrough, of_owner((file, flock, owner), handle)),
+            restart_file::value([1]),
+        );
     }
 
     /// An open file has come to its end: requests that give back what is still held of what was taken through it. It counts
@@ -131,7 +135,10 @@ impl HeldLocks {
         let all = proto::Lock { start: 0, end: u64::MAX >> 1, r#type: UNLOCK, pid };
         keys.into_iter()
             .map(|key| {
-                self.book.put(book::Key(Kind::Unlocking, of_owner(key, 0)), book::value([pid.into()]));
+                self.restart_file.put(
+                    restart_file::Key(Kind::Unlocking, of_owner(key, 0)),
+                    restart_file::value([pid.into()]),
+                );
                 self.granted(key.0, key.1, key.2, all);
                 request(key, all, false)
             })
@@ -202,9 +209,9 @@ mod tests {
     #[test]
     fn the_next_process_holds_what_this_one_held() {
         let dir = tempfile::tempdir().unwrap();
-        let path = Book::path(dir.path(), "v");
+        let path = RestartFile::path(dir.path(), "v");
         let file = FileId { ino: 9, generation: 1 };
-        let held = HeldLocks::of(Arc::new(Book::begin(&path).unwrap()));
+        let held = HeldLocks::of(Arc::new(RestartFile::begin(&path).unwrap()));
         for (start, end) in [(0, 9), (20, 29), (0, 99), (200, 299)] {
             held.granted(file, false, 7, lock(start, end, 1));
         }
@@ -213,7 +220,7 @@ mod tests {
         held.granted(file, true, 9, lock(0, 99, 1));
         held.taken_through(4, file, true, 9);
         assert_eq!(held.end_through(4, 1).len(), 1);
-        let next = HeldLocks::of(Arc::new(Book::go_on(&path).unwrap()));
+        let next = HeldLocks::of(Arc::new(RestartFile::go_on(&path).unwrap()));
         assert_eq!(next.replay(), held.replay());
         assert_eq!(next.handles(file, true, 8), [3].into());
         let back = next.unlocking();

@@ -7,9 +7,9 @@
 //!
 //! Nobody else is concerned. While nothing is lost, asking costs a look at one flag.
 
-use crate::book::{Book, Key, Kind, value};
 use crate::client::channel::Caller;
 use crate::programs;
+use crate::restart_file::{Key, Kind, RestartFile, value};
 use csv_types::FileId;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
@@ -42,15 +42,15 @@ struct State {
 pub(crate) struct LostLocks {
     any: AtomicBool,
     state: Mutex<State>,
-    book: Arc<Book>,
+    restart_file: Arc<RestartFile>,
 }
 
-/// While this is in the book nobody goes on with it: the next process would let the programs write.
+/// While this is in the restart state file nobody goes on with it: the next process would let the programs write.
 pub(crate) const BARRED: Key = Key(Kind::Barred, [0; 4]);
 
 impl LostLocks {
-    pub(crate) fn of(book: Arc<Book>) -> LostLocks {
-        LostLocks { book, ..LostLocks::default() }
+    pub(crate) fn of(restart_file: Arc<RestartFile>) -> LostLocks {
+        LostLocks { restart_file, ..LostLocks::default() }
     }
 
     pub(crate) fn add(&self, lost: Lost) {
@@ -58,7 +58,7 @@ impl LostLocks {
         state.lost.push(lost);
         state.concerned.clear();
         self.any.store(true, Ordering::Release);
-        self.book.put(BARRED, value([1]));
+        self.restart_file.put(BARRED, value([1]));
     }
 
     fn any(&self) -> bool {
@@ -119,7 +119,7 @@ impl LostLocks {
         state.concerned.clear();
         self.any.store(!state.lost.is_empty(), Ordering::Release);
         if state.lost.is_empty() {
-            self.book.remove(BARRED);
+            self.restart_file.remove(BARRED);
         }
     }
 }

@@ -7,12 +7,12 @@ pub(crate) mod lost_locks;
 pub(crate) mod page_right;
 pub(crate) mod page_rights;
 
-use crate::book::{Book, Key, Kind, file_of, value};
 use crate::client::channel::Channel;
 use crate::client::inode::{FileIo, Inode};
 use crate::client::open::held_locks::HeldLocks;
 use crate::client::open::lost_locks::LostLocks;
 use crate::client::state::Base;
+use crate::restart_file::{Key, Kind, RestartFile, file_of, value};
 use csv_types::FileId;
 use csv_types::mount_point::MountPoint;
 use parking_lot::Mutex;
@@ -37,9 +37,9 @@ impl OpenHandle {
 }
 
 /// Files that programs have open, and those whose end the coordinator may not know of.
-pub(crate) fn open_files(book: &Book) -> (HashMap<u64, OpenHandle>, Vec<(u64, FileId)>) {
+pub(crate) fn open_files(restart_file: &RestartFile) -> (HashMap<u64, OpenHandle>, Vec<(u64, FileId)>) {
     let (mut open, mut closing) = (HashMap::new(), Vec::new());
-    for ([handle, ..], [ino, generation, flags, pid, is_closing, ..]) in book.all(Kind::Open) {
+    for ([handle, ..], [ino, generation, flags, pid, is_closing, ..]) in restart_file.all(Kind::Open) {
         let (file, small) = (file_of(ino, generation), |word| u32::try_from(word).unwrap_or_default());
         if is_closing == 0 {
             open.insert(handle, OpenHandle { file, flags: small(flags), pid: small(pid) });
@@ -58,19 +58,19 @@ pub(crate) struct OpenFiles {
     pub(crate) lost: LostLocks,
     pub(crate) mount_point: MountPoint,
     chan: Arc<Channel>,
-    book: Arc<Book>,
+    restart_file: Arc<RestartFile>,
 }
 
 impl OpenFiles {
     pub(crate) fn new(base: &Base, mount_point: MountPoint, first_number: u64) -> Arc<OpenFiles> {
         Arc::new(OpenFiles {
-            handles: Mutex::new(open_files(&base.book).0),
+            handles: Mutex::new(open_files(&base.restart_file).0),
             next_handle: first_number.into(),
-            locks: HeldLocks::of(base.book.clone()),
-            lost: LostLocks::of(base.book.clone()),
+            locks: HeldLocks::of(base.restart_file.clone()),
+            lost: LostLocks::of(base.restart_file.clone()),
             mount_point,
             chan: base.chan.clone(),
-            book: base.book.clone(),
+            restart_file: base.restart_file.clone(),
         })
     }
 
@@ -91,19 +91,19 @@ impl OpenFiles {
     pub(crate) fn closing(&self, handle: u64) -> Option<OpenHandle> {
         let open = self.handles.lock().remove(&handle)?;
         self.note_open(handle, open, true);
-        self.book.remove(Key(Kind::Loss, [handle, 0, 0, 0]));
+        self.restart_file.remove(Key(Kind::Loss, [handle, 0, 0, 0]));
         Some(open)
     }
 
     /// The coordinator knows that an open file has come to its end.
     pub(crate) fn close_reported(&self, handle: u64) {
-        self.book.remove(Key(Kind::Open, [handle, 0, 0, 0]));
+        self.restart_file.remove(Key(Kind::Open, [handle, 0, 0, 0]));
     }
 
     fn note_open(&self, handle: u64, open: OpenHandle, is_closing: bool) {
         let OpenHandle { file, flags, pid } = open;
         let words = [file.ino, file.generation.into(), flags.into(), pid.into(), u64::from(is_closing)];
-        self.book.put(Key(Kind::Open, [handle, 0, 0, 0]), value(words));
+        self.restart_file.put(Key(Kind::Open, [handle, 0, 0, 0]), value(words));
     }
 
     /// Acknowledged data of a file may be lost: whoever has it open has to be told, if need be by the next
@@ -117,13 +117,13 @@ impl OpenFiles {
     /// The next csvfs will report lost data to these open files.
     pub(crate) fn record_loss(&self, handles: &[u64]) {
         for handle in handles {
-            self.book.put(Key(Kind::Loss, [*handle, 0, 0, 0]), value([1]));
+            self.restart_file.put(Key(Kind::Loss, [*handle, 0, 0, 0]), value([1]));
         }
     }
 
     /// An open file has been told of lost data.
     pub(crate) fn loss_reported(&self, handle: u64) {
-        self.book.remove(Key(Kind::Loss, [handle, 0, 0, 0]));
+        self.restart_file.remove(Key(Kind::Loss, [handle, 0, 0, 0]));
     }
 
     /// Has some program of this node the file open, or mapped?

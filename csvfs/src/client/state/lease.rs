@@ -2,9 +2,9 @@
 //! presume this node dead (safety rules 1 and 6).
 
 use super::attached::Attached;
-use crate::book::{Book, Key, Kind, value};
 use crate::client::channel::Channel;
 use crate::clock::now_ms;
+use crate::restart_file::{Key, Kind, RestartFile, value};
 use csv_types::Epoch;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,7 +19,7 @@ const LEASE: Key = Key(Kind::Lease, [0; 4]);
 pub(crate) struct SessionLease {
     chan: Arc<Channel>,
     attached: Arc<Attached>,
-    book: Arc<Book>,
+    restart_file: Arc<RestartFile>,
     /// In the time of [`now_ms`].
     until_ms: AtomicU64,
     lease_ms: AtomicU64,
@@ -34,17 +34,21 @@ pub(crate) struct SessionLease {
 
 impl SessionLease {
     /// The epoch in which the previous csvfs had its lease.
-    pub(super) fn recorded_epoch(book: &Book) -> Epoch {
-        Epoch(book.get(LEASE).unwrap_or_default()[2])
+    pub(super) fn recorded_epoch(restart_file: &RestartFile) -> Epoch {
+        Epoch(restart_file.get(LEASE).unwrap_or_default()[2])
     }
 
     /// Continues the lease of the previous csvfs, if there was one.
-    pub(super) fn new(chan: Arc<Channel>, attached: Arc<Attached>, book: Arc<Book>) -> SessionLease {
-        let [until_ms, lease_ms, _, reclaiming, ..] = book.get(LEASE).unwrap_or_default();
+    pub(super) fn new(
+        chan: Arc<Channel>,
+        attached: Arc<Attached>,
+        restart_file: Arc<RestartFile>,
+    ) -> SessionLease {
+        let [until_ms, lease_ms, _, reclaiming, ..] = restart_file.get(LEASE).unwrap_or_default();
         SessionLease {
             chan,
             attached,
-            book,
+            restart_file,
             until_ms: until_ms.into(),
             lease_ms: lease_ms.into(),
             suspended: false.into(),
@@ -139,11 +143,11 @@ impl SessionLease {
 
     /// Notes until when layouts may be used, and in which session.
     pub(crate) fn record(&self) {
-        if self.book.is_kept() {
+        if self.restart_file.is_kept() {
             let until_ms = self.until_ms.load(Ordering::Acquire);
             let lease_ms = self.lease_ms.load(Ordering::Acquire);
             let words = [until_ms, lease_ms, self.chan.epoch().0, u64::from(self.is_reclaiming())];
-            self.book.put(LEASE, value(words));
+            self.restart_file.put(LEASE, value(words));
         }
     }
 }

@@ -7,7 +7,6 @@ pub(crate) mod meter;
 pub(crate) mod modes;
 mod stall;
 
-use crate::book::Book;
 use crate::client::channel::Channel;
 use crate::client::channel::guest_disks::GuestDisks;
 use crate::client::channel::unanswered::Unanswered;
@@ -16,6 +15,7 @@ use crate::client::state::attached::Attached;
 use crate::client::state::lease::SessionLease;
 use crate::client::state::modes::Modes;
 use crate::events::Events;
+use crate::restart_file::RestartFile;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -52,30 +52,40 @@ pub(crate) struct Base {
     pub(crate) attached: Arc<Attached>,
     pub(crate) counts: Arc<Counts>,
     pub(crate) events: Arc<Events>,
-    pub(crate) book: Arc<Book>,
+    pub(crate) restart_file: Arc<RestartFile>,
     pub(crate) lease: Arc<SessionLease>,
 }
 
 impl Base {
-    /// `book` has what a previous csvfs has left. Calls are numbered from `first_number`.
+    /// `restart_file` has what a previous csvfs has left. Calls are numbered from `first_number`.
     pub(crate) fn new(
         modes: Modes,
         events: Arc<Events>,
-        book: Arc<Book>,
+        restart_file: Arc<RestartFile>,
         op_timeout: Duration,
         first_number: u64,
     ) -> Base {
-        let (unanswered, guests) = (Unanswered::of(book.clone()), GuestDisks::of(book.clone()));
+        let (unanswered, guests) =
+            (Unanswered::of(restart_file.clone()), GuestDisks::of(restart_file.clone()));
         let chan = Arc::new(Channel::after(
             op_timeout,
             unanswered,
             guests,
             first_number,
-            SessionLease::recorded_epoch(&book),
+            SessionLease::recorded_epoch(&restart_file),
         ));
         let attached = Arc::<Attached>::default();
-        let lease = Arc::new(SessionLease::new(chan.clone(), attached.clone(), book.clone()));
-        let inodes = Arc::new(InodeTable::of(book.clone()));
-        Base { chan, inodes, modes: Arc::new(modes), attached, counts: Arc::default(), events, book, lease }
+        let lease = Arc::new(SessionLease::new(chan.clone(), attached.clone(), restart_file.clone()));
+        let inodes = Arc::new(InodeTable::of(restart_file.clone()));
+        Base {
+            chan,
+            inodes,
+            modes: Arc::new(modes),
+            attached,
+            counts: Arc::default(),
+            events,
+            restart_file,
+            lease,
+        }
     }
 }

@@ -5,7 +5,7 @@
 //! is killed meanwhile has written it or has not: there is nothing to repair, and a change costs less than a
 //! microsecond. What a record means is known to whoever writes it.
 //!
-//! A book that cannot be written any more is taken away. Then the open files end with this process.
+//! A restart state file that cannot be written any more is taken away. Then the open files end with this process.
 
 use anyhow::{Context, Result, bail};
 use csv_types::FileId;
@@ -15,7 +15,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Changes with the meaning of the records. A csvfs that finds another one does not go on with the book.
+/// Changes with the meaning of the records. A csvfs that finds another one does not go on with the restart state file.
 const FORMAT: u64 = 1;
 const WORDS: usize = 16;
 const RECORD_BYTES: usize = WORDS * size_of::<u64>();
@@ -102,13 +102,13 @@ struct Kept {
 
 /// See the module. The default is none at all, into which anything may be written.
 #[derive(Debug, Default)]
-pub(crate) struct Book {
+pub(crate) struct RestartFile {
     kept: Option<Kept>,
     places: Mutex<Places>,
 }
 
-impl Book {
-    /// Where the book of a volume is.
+impl RestartFile {
+    /// Where the restart state file of a volume is.
     pub(crate) fn path(run_dir: &Path, volume: &str) -> PathBuf {
         run_dir.join(format!("{volume}.book"))
     }
@@ -117,21 +117,22 @@ impl Book {
     ///
     /// # Errors
     /// The file cannot be made.
-    pub(crate) fn begin(path: &Path) -> Result<Book> {
-        let _former = std::fs::remove_file(path);
+    pub(crate) fn begin(path: &Path) -> Result<RestartFile> {
+        let _previous = std::fs::remove_file(path);
         let mut options = File::options();
         let file = options.read(true).write(true).create_new(true).open(path);
         let file = file.with_context(|| format!("cannot create {}", path.display()))?;
-        let book = Book { kept: Some(Kept { file, path: path.to_owned() }), places: Mutex::default() };
-        book.put(Key(Kind::Format, Default::default()), value([FORMAT]));
-        Ok(book)
+        let restart_file =
+            RestartFile { kept: Some(Kept { file, path: path.to_owned() }), places: Mutex::default() };
+        restart_file.put(Key(Kind::Format, Default::default()), value([FORMAT]));
+        Ok(restart_file)
     }
 
-    /// The one that a former csvfs has left.
+    /// The one that a previous csvfs has left.
     ///
     /// # Errors
     /// There is none, or it is of another release.
-    pub(crate) fn go_on(path: &Path) -> Result<Book> {
+    pub(crate) fn go_on(path: &Path) -> Result<RestartFile> {
         let file =
             File::options().read(true).write(true).open(path).context("it left no restart state file")?;
         let bytes = std::fs::read(path).context("its restart state file cannot be read")?;
@@ -150,10 +151,10 @@ impl Book {
             bail!("its restart state file is from another release");
         }
         let kept = Some(Kept { file, path: path.to_owned() });
-        Ok(Book { kept, places: Mutex::new(places) })
+        Ok(RestartFile { kept, places: Mutex::new(places) })
     }
 
-    /// Could this release go on with the book, into which another csvfs still writes? One that is not there is no hindrance.
+    /// Could this release go on with the restart state file, into which another csvfs still writes? One that is not there is no hindrance.
     ///
     /// # Errors
     /// It is of another release.
@@ -279,37 +280,37 @@ mod tests {
     #[test]
     fn the_next_process_finds_what_was_written_last() {
         let dir = tempfile::tempdir().unwrap();
-        let path = Book::path(dir.path(), "Volume1");
-        let book = Book::begin(&path).unwrap();
+        let path = RestartFile::path(dir.path(), "Volume1");
+        let restart_file = RestartFile::begin(&path).unwrap();
         for number in 1..=100 {
-            book.put(of(number), value([number]));
+            restart_file.put(of(number), value([number]));
         }
-        book.put(of(7), value([70, 71]));
+        restart_file.put(of(7), value([70, 71]));
         for number in 50..=100 {
-            book.remove(of(number));
+            restart_file.remove(of(number));
         }
         // Without any end, as after kill -9.
-        let next = Book::go_on(&path).unwrap();
+        let next = RestartFile::go_on(&path).unwrap();
         assert_eq!((next.all(Kind::Open).len(), next.get(of(7))), (49, Some(value([70, 71]))));
         next.put(of(200), value([200]));
         let bytes = std::fs::metadata(&path).unwrap().len();
         assert_eq!(bytes, 101 * RECORD_BYTES as u64, "free places are used again");
         next.end();
-        assert!(Book::go_on(&path).is_err());
+        assert!(RestartFile::go_on(&path).is_err());
     }
 
     #[test]
-    fn a_book_of_another_release_is_not_gone_on_with() {
+    fn a_restart_file_of_another_release_is_not_gone_on_with() {
         let dir = tempfile::tempdir().unwrap();
-        let path = Book::path(dir.path(), "Volume1");
+        let path = RestartFile::path(dir.path(), "Volume1");
         for damage in [value([FORMAT + 1]), value([])] {
-            Book::begin(&path).unwrap().put(Key(Kind::Format, Default::default()), damage);
-            assert!(Book::go_on(&path).is_err() && Book::check(&path).is_err());
+            RestartFile::begin(&path).unwrap().put(Key(Kind::Format, Default::default()), damage);
+            assert!(RestartFile::go_on(&path).is_err() && RestartFile::check(&path).is_err());
         }
-        let book = Book::begin(&path).unwrap();
-        Book::check(&path).unwrap();
-        book.kept.as_ref().unwrap().write(1, &[0xff; RECORD_BYTES]);
-        assert!(Book::go_on(&path).is_err() && Book::check(&path).is_err());
+        let restart_file = RestartFile::begin(&path).unwrap();
+        RestartFile::check(&path).unwrap();
+        restart_file.kept.as_ref().unwrap().write(1, &[0xff; RECORD_BYTES]);
+        assert!(RestartFile::go_on(&path).is_err() && RestartFile::check(&path).is_err());
     }
 
     #[test]
@@ -317,17 +318,17 @@ mod tests {
     fn the_restart_state_of_69eb7c3d_opens() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::copy(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/compat/69eb7c3d.book"), &file).unwrap();
-        Book::check(file.path()).unwrap();
-        let book = Book::go_on(file.path()).unwrap();
+        RestartFile::check(file.path()).unwrap();
+        let restart_file = RestartFile::go_on(file.path()).unwrap();
         for kind in [Kind::Session, Kind::Init, Kind::Inode, Kind::Open, Kind::Lock] {
-            assert!(!book.all(kind).is_empty(), "a running VM has left no {kind:?}");
+            assert!(!restart_file.all(kind).is_empty(), "a running VM has left no {kind:?}");
         }
     }
 
     #[test]
-    fn without_a_book_nothing_is_noted() {
-        let book = Book::default();
-        book.put(of(1), value([1]));
-        assert!(!book.is_kept() && book.get(of(1)).is_none());
+    fn without_a_restart_file_nothing_is_noted() {
+        let restart_file = RestartFile::default();
+        restart_file.put(of(1), value([1]));
+        assert!(!restart_file.is_kept() && restart_file.get(of(1)).is_none());
     }
 }

@@ -47,7 +47,7 @@ impl State {
         let instead = proto::Call { op: Some(Op::Statfs(proto::StatFs::default())), ..pending.call };
         let given_up = std::mem::replace(&mut pending.call, instead);
         self.leave_lock_wait(&given_up);
-        self.doubts.fetch_add(1, Ordering::Release);
+        self.cancelled.fetch_add(1, Ordering::Release);
         Channel::cancel_locked(self, id);
         true
     }
@@ -62,25 +62,25 @@ impl State {
         }
     }
 
-    fn has_doubts(&self) -> bool {
-        self.doubts.load(Ordering::Acquire) > 0
+    fn has_cancelled(&self) -> bool {
+        self.cancelled.load(Ordering::Acquire) > 0
     }
 
     /// Does this have to wait for a call that was given up?
     pub(super) fn is_held_up(&self, op: &Op) -> bool {
-        self.has_doubts() && touched(op).iter().any(|file| self.is_in_doubt(*file))
+        self.has_cancelled() && touched(op).iter().any(|file| self.is_uncertain(*file))
     }
 
     /// May a call that was given up still change this file?
-    fn is_in_doubt(&self, file: FileId) -> bool {
-        self.has_doubts()
+    fn is_uncertain(&self, file: FileId) -> bool {
+        self.has_cancelled()
             && self.calls.values().any(|pending| pending.abandoned && pending.touched.contains(&file))
     }
 }
 
 impl Channel {
     /// A previous csvfs has sent this call, and nobody waits for it any more: it is withdrawn, and `undo` gives back what it takes.
-    pub(crate) fn withdraw_former(&self, id: u64, undo: Op) {
+    pub(crate) fn withdraw_previous(&self, id: u64, undo: Op) {
         let state = &mut *self.state.lock();
         // No other coordinator was sent it.
         if state.is_another {
@@ -108,7 +108,7 @@ impl Channel {
             end: End::Run(Run { done: None, request: 0, deadline: None, on_timeout: Errno::IO }),
             on_reply: None,
         };
-        state.doubts.fetch_add(1, Ordering::Release);
+        state.cancelled.fetch_add(1, Ordering::Release);
         state.calls.insert(id, pending);
         if let Some(link) = state.link.clone().filter(|_| state.open) {
             link.send(proto::ClientMessage { epoch: state.epoch.0, body: Some(Out::Call(instead)) });
@@ -117,8 +117,8 @@ impl Channel {
     }
 
     /// Was any call given up whose outcome is not known?
-    pub(crate) fn has_doubts(&self) -> bool {
-        self.doubts.load(Ordering::Acquire) > 0
+    pub(crate) fn has_cancelled(&self) -> bool {
+        self.cancelled.load(Ordering::Acquire) > 0
     }
 
     /// Before data of a file is written by another way than a call: waits until no call that was given up can
@@ -127,12 +127,12 @@ impl Channel {
     /// # Errors
     /// EINTR; EIO after the time-out.
     pub(crate) fn settle(&self, caller: Caller, file: FileId) -> Result<(), Errno> {
-        if !self.has_doubts() {
+        if !self.has_cancelled() {
             return Ok(());
         }
         let deadline = Instant::now() + self.timeout(caller);
         let mut state = self.state.lock();
-        while !state.closed && state.is_in_doubt(file) {
+        while !state.closed && state.is_uncertain(file) {
             self.wait_settled(&mut state, caller, None, deadline)?;
         }
         Ok(())

@@ -1,11 +1,11 @@
-//! The request pump: one thread that reads every FUSE request, answers the data path itself, and hands the rest on.
+//! The request request loop: one thread that reads every FUSE request, answers the data path itself, and hands the rest on.
 //!
 //! For each READ or WRITE that a held layout allows, in direct mode, on one extent:
 //! * while nothing else waits and the last one was alone too, the I/O is done in line (a blocking
-//!   pread costs less than anything asynchronous), and another thread takes the pump over when
+//!   pread costs less than anything asynchronous), and another thread takes the request loop over when
 //!   that takes long ([`super::standby`]);
 //! * as soon as something else waits or is in flight, it goes to io_uring, and the reply goes out on completion;
-//! * when much is in flight, other threads do that ([`super::lanes`]).
+//! * when much is in flight, other threads do that ([`super::workers`]).
 //!
 //! What smbd does with blocks of the LUN for another node goes the same way, if that node has the right now.
 //! What it does with a control connection is answered by a network thread, in which nothing waits.
@@ -14,7 +14,7 @@
 //! since it does so for as long as it likes; FORGET and INTERRUPT are done on the spot; all other requests go to fuser over a
 //! socket pair. So nothing that waits for the coordinator ever stands in the way of direct I/O.
 //!
-//! One outstanding invariant: a request has exactly one reply. It is owned by the pump (`Hot`), by a pool job, or
+//! One outstanding invariant: a request has exactly one reply. It is owned by the request loop (`Hot`), by a pool job, or
 //! by fuser, never by two of them.
 
 use super::device::{Device, IO_BYTES_MAX};
@@ -23,7 +23,6 @@ use super::flight::{Flight, LARGE_BYTES};
 use super::forward::Forwarder;
 use super::hidden::{Hidden, Target};
 use super::hot::{Holds, Hot, caller, span};
-use super::lanes::Lanes;
 use super::meta::Meta;
 use super::prefault::Prefault;
 use super::redirect::Redirect;
@@ -33,6 +32,7 @@ use super::sparse::cached_reply;
 use super::spin::Spin;
 use super::standby::Standby;
 use super::waiting::Waiting;
+use super::workers::Workers;
 use super::{abi, handshake, locks};
 use crate::client::VolumeClient;
 use crate::client::channel::unanswered::SENT_AGAIN;
@@ -57,17 +57,17 @@ use std::time::Instant;
 use uuid::Uuid;
 
 /// Requests taken before they are submitted and completions are looked at again. With more, a whole queue
-/// travels as one: program, pump and LUN then work by turns instead of side by side (decision 004).
+/// travels as one: program, request loop and LUN then work by turns instead of side by side (decision 004).
 const BATCH: usize = 8;
 /// Up to this size the data of a write is copied once more, in bytes.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
-/// How often the pump looks after redirected I/O that may be too late.
+/// How often the request loop looks after redirected I/O that may be too late.
 const REPLIES_LOOK: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
-/// What the pump works with; see the module.
+/// What the request loop works with; see the module.
 #[derive(Debug)]
-pub(crate) struct Pump {
+pub(crate) struct RequestLoop {
     device: Arc<Device>,
     client: Arc<VolumeClient>,
     hidden: Arc<Hidden>,
@@ -80,10 +80,10 @@ pub(crate) struct Pump {
     meta: Meta,
     lun: Option<Arc<Lun>>,
     flight: Flight,
-    lanes: Lanes,
+    workers: Workers,
     /// The second thread of the request loop.
     second: Pool,
-    /// Readable when somebody waits for the pump: see [`crate::client::turns`].
+    /// Readable when somebody waits for the request loop: see [`crate::client::turns`].
     asked: Option<OwnedFd>,
     /// Who has asked, until no request is found any more.
     turn: Turn,
@@ -93,14 +93,14 @@ pub(crate) struct Pump {
     /// `InodeTable::replaced` when it was remembered.
     last_replaced: u64,
     deferred: Option<Hot>,
-    /// The pump has just woken up from waiting: whatever comes first is most likely alone.
+    /// The request loop has just woken up from waiting: whatever comes first is most likely alone.
     woken: bool,
     /// The last I/O had others beside it, so the next one is the first of many even if nothing
     /// else is there yet.
     is_crowded: bool,
     signals: Signals,
     prefault: Prefault,
-    /// A former csvfs has left requests.
+    /// A previous csvfs has left requests.
     goes_on: bool,
     /// A request of this node has just been answered: the next request is near. When one has just been sent elsewhere, or was done
     /// for another node, it is other processes that have to run first.
@@ -121,13 +121,13 @@ fn whole_request(head: &[u8], payload: &[u8], size: usize) -> Vec<u8> {
     [&head[..size.min(head.len())], &payload[..size.saturating_sub(head.len())]].concat()
 }
 
-impl Pump {
+impl RequestLoop {
     pub(crate) fn new(
         device: Arc<Device>,
         client: Arc<VolumeClient>,
         hidden: Arc<Hidden>,
         fuser: Arc<Forwarder>,
-    ) -> Pump {
+    ) -> RequestLoop {
         let (meta_pool, hidden_pool) = (Pool::new("csvfs-meta", 128), Pool::new("csvfs-hidden", 128));
         let waiting = Waiting::new(client.clone());
         let prefault = Prefault::new(!client.files.handles.lock().is_empty());
@@ -143,7 +143,7 @@ impl Pump {
         let pool = Pool::new("csvfs-io", 1024);
         let slow = Slow { device: device.clone(), client: client.clone(), pool, waiting };
         let goes_on = device.goes_on();
-        Pump {
+        RequestLoop {
             lun: client.modes.lun(),
             redirect: Redirect::new(slow.clone()),
             ends: Arc::new(Ends { slow: slow.clone(), hidden: hidden.clone(), hidden_pool }),
@@ -155,7 +155,7 @@ impl Pump {
             meta_pool,
             meta,
             flight: Flight::default(),
-            lanes: Lanes::default(),
+            workers: Workers::default(),
             second: Pool::new("fuse-pump-2", 1),
             asked: None,
             turn: Turn::default(),
@@ -180,30 +180,30 @@ impl Pump {
             Err(error) => tracing::warn!(%error, "locks of closed files may be held for a moment longer"),
         }
         if let Some(lun) = &self.lun {
-            self.lanes = Lanes::new(lun, &self.ends);
+            self.workers = Workers::new(lun, &self.ends);
         }
         let (standby, second) = (Arc::default(), self.second.clone());
-        Pump::work(&standby, Some(Box::new(self)));
+        RequestLoop::work(&standby, Some(Box::new(self)));
         second.drain();
         client.turns.end();
     }
 
-    /// One of the two threads: one has the pump, the other stands by.
-    fn work(standby: &Arc<Standby<Box<Pump>>>, first: Option<Box<Pump>>) {
+    /// One of the two threads: one has the request loop, the other stands by.
+    fn work(standby: &Arc<Standby<Box<RequestLoop>>>, first: Option<Box<RequestLoop>>) {
         let idle_limit = first.is_none().then_some(IDLE_LIMIT);
         let (mut next, mut late) = (first, false);
-        while let Some(mut pump) = next.take().or_else(|| standby.take(late, idle_limit)) {
+        while let Some(mut request_loop) = next.take().or_else(|| standby.take(late, idle_limit)) {
             // A ring belongs to the thread that made it. The one before has nothing in flight.
-            pump.flight = pump.lun.clone().map(Flight::new).unwrap_or_default();
-            if pump.take_requests(standby) {
+            request_loop.flight = request_loop.lun.clone().map(Flight::new).unwrap_or_default();
+            if request_loop.take_requests(standby) {
                 return standby.end();
             }
             late = true;
         }
     }
 
-    /// Until the connection is over: true; or until another thread has taken the pump.
-    fn take_requests(mut self: Box<Self>, standby: &Arc<Standby<Box<Pump>>>) -> bool {
+    /// Until the connection is over: true; or until another thread has taken the request loop.
+    fn take_requests(mut self: Box<Self>, standby: &Arc<Standby<Box<RequestLoop>>>) -> bool {
         let mut head = [0; abi::WRITE_HEAD_BYTES];
         // The first large write replaces it. A huge page would cost every idle volume 2 MiB.
         let mut payload = AlignedBuf::sparse(IO_BYTES_MAX);
@@ -228,8 +228,8 @@ impl Pump {
                         // The first after a sleep is most likely alone, and asking first would cost as much as it
                         // saves; at a greater depth the next one is found right behind it.
                         if std::mem::take(&mut self.woken) && self.is_idle() {
-                            let Some(pump) = self.do_deferred(standby) else { return false };
-                            self = pump;
+                            let Some(request_loop) = self.do_deferred(standby) else { return false };
+                            self = request_loop;
                         }
                     }
                     Err(Errno::AGAIN) => {
@@ -248,8 +248,8 @@ impl Pump {
                 self.turn.over();
             }
             if drained && self.deferred.is_some() && self.is_idle() {
-                let Some(pump) = self.do_deferred(standby) else { return false };
-                self = pump;
+                let Some(request_loop) = self.do_deferred(standby) else { return false };
+                self = request_loop;
                 continue;
             }
             self.start_deferred_async();
@@ -267,7 +267,7 @@ impl Pump {
         }
     }
 
-    /// Takes the requests that a former csvfs has not answered, in the order in which they were made, which the kernel does not keep:
+    /// Takes the requests that a previous csvfs has not answered, in the order in which they were made, which the kernel does not keep:
     /// of appends each belongs behind the one before.
     fn requests_again(&mut self, head: &mut Head, payload: &mut AlignedBuf) {
         self.device.resend();
@@ -303,7 +303,7 @@ impl Pump {
 
     /// Is nothing in flight?
     fn is_idle(&self) -> bool {
-        self.flight.len() == 0 && self.lanes.are_idle()
+        self.flight.len() == 0 && self.workers.are_idle()
     }
 
     fn over(&mut self, error: Errno) {
@@ -381,7 +381,7 @@ impl Pump {
             // The last thing that is asked of a mount; whoever unmounts it waits.
             abi::DESTROY => self.device.reply(header.unique, &[]),
             abi::INIT => {
-                handshake::began(&self.client.book, &whole_body(head, payload, size));
+                handshake::began(&self.client.restart_file, &whole_body(head, payload, size));
                 if let Err(error) = self.fuser.initialize(whole_request(head, payload, size)) {
                     tracing::error!(
                         "the volume cannot be mounted, so csvfs exits and will be restarted: {error:#}"
@@ -623,31 +623,31 @@ impl Pump {
     }
 
     /// Does the deferred I/O, which is alone, in line, unless a file system would have it wait, nobody
-    /// stands by or others are expected. `None`: it was late, and the pump is another thread's now.
-    fn do_deferred(mut self: Box<Self>, standby: &Arc<Standby<Box<Pump>>>) -> Option<Box<Self>> {
+    /// stands by or others are expected. `None`: it was late, and the request loop is another thread's now.
+    fn do_deferred(mut self: Box<Self>, standby: &Arc<Standby<Box<RequestLoop>>>) -> Option<Box<Self>> {
         let lun = self.lun.clone().filter(|_| standby.is_ready() && !self.is_crowded);
         let (Some(mut hot), Some(lun)) = (self.deferred.take_if(|_| lun.is_some()), lun) else {
             if self.deferred.is_some() && !standby.is_ready() && standby.needs_second() {
                 let standby = standby.clone();
-                self.second.run(move || Pump::work(&standby, None));
+                self.second.run(move || RequestLoop::work(&standby, None));
             }
             self.start_deferred_async();
             return Some(self);
         };
         let ends = self.ends.clone();
-        let (pump, result) = standby.during(self, || {
+        let (request_loop, result) = standby.during(self, || {
             standby
                 .is_ready()
                 .then(|| lun.try_io(hot.write, &mut hot.buf, hot.block_len, &hot.place))
                 .flatten()
         });
-        match (pump, result) {
-            (Some(mut pump), result) => {
+        match (request_loop, result) {
+            (Some(mut request_loop), result) => {
                 match result {
-                    Some(result) => pump.finish(hot, result),
-                    None => pump.push(hot),
+                    Some(result) => request_loop.finish(hot, result),
+                    None => request_loop.push(hot),
                 }
-                Some(pump)
+                Some(request_loop)
             }
             (None, Some(result)) => {
                 ends.finish(hot, result);
@@ -669,14 +669,14 @@ impl Pump {
 
     fn push(&mut self, hot: Hot) {
         self.is_crowded = !self.is_idle();
-        if let Some(hot) = self.lanes.offer(hot, self.flight.len()) {
+        if let Some(hot) = self.workers.offer(hot, self.flight.len()) {
             self.flight.push(hot, &self.ends);
         }
     }
 
     /// Submits what is queued and answers what is finished. True when something was.
     fn complete(&mut self) -> bool {
-        self.lanes.wake();
+        self.workers.wake();
         self.flight.complete(|hot, result| {
             let own = hot.for_other.is_none();
             if self.ends.finish(hot, result) {

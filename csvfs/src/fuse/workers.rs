@@ -1,6 +1,6 @@
-//! Threads that submit and answer direct I/O for the pump when the queue is deep (decision 053).
+//! Threads that submit and answer direct I/O for the request loop when the queue is deep (decision 053).
 //!
-//! The pump alone reads requests and takes their layouts, so they keep their order. A lane gets an I/O that needs no thought any
+//! The request loop alone reads requests and takes their layouts, so they keep their order. An I/O worker gets an I/O that needs no thought any
 //! more, and does what costs most of it: the block layer, and the answer that wakes the program.
 
 use super::ends::Ends;
@@ -16,9 +16,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-/// The pump cannot keep more lanes busy.
-const LANES_MAX: usize = 4;
-/// The pump and the program that asks need so many processors.
+/// The request loop cannot keep more I/O workers busy.
+const WORKERS_MAX: usize = 4;
+/// The request loop and the program that asks need so many processors.
 const PROCESSORS_LEFT: usize = 2;
 /// With so many I/Os under way a thread gets help. Below that, waking another one costs more than it saves.
 const DEPTH: usize = 16;
@@ -34,65 +34,65 @@ struct Inbox {
 }
 
 #[derive(Debug)]
-struct Lane {
+struct Worker {
     inbox: Mutex<Inbox>,
     bell: OwnedFd,
     /// I/Os that it was given and has not answered.
     load: AtomicUsize,
 }
 
-/// The pump's side of its lanes. Dropping it waits for their I/O.
+/// The request loop's side of its I/O workers. Dropping it waits for their I/O.
 #[derive(Debug, Default)]
-pub(super) struct Lanes {
-    lanes: Vec<Arc<Lane>>,
-    /// The latest thread of each lane.
+pub(super) struct Workers {
+    workers: Vec<Arc<Worker>>,
+    /// The latest thread of each I/O worker.
     threads: Vec<Option<JoinHandle<()>>>,
     target: Option<(Arc<Lun>, Arc<Ends>)>,
     /// When a thread last failed to start.
     failed_at: Option<Instant>,
-    /// Some lane was given something and may not know it.
+    /// Some I/O worker was given something and may not know it.
     has_news: bool,
 }
 
-impl Lanes {
+impl Workers {
     /// Allows as many as the machine has processors for. A lab may ask for another number. Threads start on demand.
-    pub(super) fn new(lun: &Arc<Lun>, ends: &Arc<Ends>) -> Lanes {
+    pub(super) fn new(lun: &Arc<Lun>, ends: &Arc<Ends>) -> Workers {
         let spare =
             std::thread::available_parallelism().map_or(0, |all| all.get().saturating_sub(PROCESSORS_LEFT));
         let wanted =
-            std::env::var("CSV_LAB_LANES").ok().and_then(|lanes| lanes.parse().ok()).unwrap_or(spare);
-        let mut lanes = Lanes::default();
-        lanes.target = Some((lun.clone(), ends.clone()));
-        if let Err(error) = (0..wanted.min(LANES_MAX)).try_for_each(|_| lanes.add()) {
+            std::env::var("CSV_LAB_LANES").ok().and_then(|workers| workers.parse().ok()).unwrap_or(spare);
+        let mut workers = Workers::default();
+        workers.target = Some((lun.clone(), ends.clone()));
+        if let Err(error) = (0..wanted.min(WORKERS_MAX)).try_for_each(|_| workers.add()) {
             tracing::warn!(%error, "cannot create an eventfd: direct I/O performance at high queue depths is reduced");
         }
-        lanes
+        workers
     }
 
     fn add(&mut self) -> std::io::Result<()> {
         let bell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        self.lanes.push(Arc::new(Lane { inbox: Mutex::default(), bell, load: AtomicUsize::new(0) }));
+        self.workers.push(Arc::new(Worker { inbox: Mutex::default(), bell, load: AtomicUsize::new(0) }));
         self.threads.push(None);
         Ok(())
     }
 
     fn loads(&self) -> impl Iterator<Item = usize> + Clone {
-        self.lanes.iter().map(|lane| lane.load.load(Ordering::Relaxed))
+        self.workers.iter().map(|worker| worker.load.load(Ordering::Relaxed))
     }
 
     pub(super) fn are_idle(&self) -> bool {
         self.loads().all(|load| load == 0)
     }
 
-    /// Takes an I/O, or gives it back when the pump, which has `pump_load` under way, should do it itself.
-    pub(super) fn offer(&mut self, hot: Hot, pump_load: usize) -> Option<Hot> {
-        let Some(chosen) = choose(pump_load, self.loads()) else { return Some(hot) };
-        let lane = &self.lanes[chosen];
-        let mut inbox = lane.inbox.lock();
+    /// Takes an I/O, or gives it back when the request loop, which has `request_loop_load` under way, should do it itself.
+    pub(super) fn offer(&mut self, hot: Hot, request_loop_load: usize) -> Option<Hot> {
+        let Some(chosen) = choose(request_loop_load, self.loads()) else { return Some(hot) };
+        let worker = &self.workers[chosen];
+        let mut inbox = worker.inbox.lock();
         if !inbox.has_thread {
             let may_start = self.failed_at.is_none_or(|at| at.elapsed() >= IDLE_LIMIT);
             let Some((lun, ends)) = self.target.clone().filter(|_| may_start) else { return Some(hot) };
-            let (own, thread) = (lane.clone(), std::thread::Builder::new().name("fuse-lane".into()));
+            let (own, thread) = (worker.clone(), std::thread::Builder::new().name("fuse-lane".into()));
             match thread.spawn(move || own.run(Flight::new(lun), &ends)) {
                 Ok(thread) => self.threads[chosen] = Some(thread),
                 Err(error) => {
@@ -103,7 +103,7 @@ impl Lanes {
             }
             inbox.has_thread = true;
         }
-        lane.load.fetch_add(1, Ordering::Relaxed);
+        worker.load.fetch_add(1, Ordering::Relaxed);
         inbox.waiting.push(hot);
         self.has_news = true;
         None
@@ -112,31 +112,31 @@ impl Lanes {
     /// Wakes those that were given something while they slept.
     pub(super) fn wake(&mut self) {
         if std::mem::take(&mut self.has_news) {
-            self.lanes.iter().for_each(|lane| lane.wake());
+            self.workers.iter().for_each(|worker| worker.wake());
         }
     }
 }
 
-impl Drop for Lanes {
+impl Drop for Workers {
     fn drop(&mut self) {
-        for (lane, thread) in self.lanes.iter().zip(self.threads.drain(..)) {
-            lane.inbox.lock().is_over = true;
-            lane.wake();
+        for (worker, thread) in self.workers.iter().zip(self.threads.drain(..)) {
+            worker.inbox.lock().is_over = true;
+            worker.wake();
             // A panic there has ended the process.
             let _ = thread.map(JoinHandle::join);
         }
     }
 }
 
-/// Which lane gets the next I/O; `None` for the pump. As few as possible work, so that each has batches.
-fn choose(pump_load: usize, loads: impl Iterator<Item = usize> + Clone) -> Option<usize> {
-    if pump_load + loads.clone().sum::<usize>() < DEPTH {
+/// Which I/O worker gets the next I/O; `None` for the request loop. As few as possible work, so that each has batches.
+fn choose(request_loop_load: usize, loads: impl Iterator<Item = usize> + Clone) -> Option<usize> {
+    if request_loop_load + loads.clone().sum::<usize>() < DEPTH {
         return None;
     }
-    loads.enumerate().min_by_key(|(_, load)| load / DEPTH).map(|(lane, _)| lane)
+    loads.enumerate().min_by_key(|(_, load)| load / DEPTH).map(|(worker, _)| worker)
 }
 
-impl Lane {
+impl Worker {
     fn wake(&self) {
         let mut inbox = self.inbox.lock();
         if (inbox.is_over || !inbox.waiting.is_empty()) && std::mem::take(&mut inbox.is_asleep) {
@@ -204,8 +204,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lanes_are_filled_one_by_one_and_only_under_a_deep_queue() {
-        let chosen = |pump_load, loads: &[usize]| choose(pump_load, loads.iter().copied());
+    fn workers_are_filled_one_by_one_and_only_under_a_deep_queue() {
+        let chosen = |request_loop_load, loads: &[usize]| choose(request_loop_load, loads.iter().copied());
         assert_eq!(chosen(500, &[]), None);
         assert_eq!(chosen(3, &[2, 0]), None);
         assert_eq!(chosen(DEPTH, &[2, 0]), Some(0));
