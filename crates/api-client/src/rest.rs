@@ -183,8 +183,12 @@ impl Client {
 }
 
 fn exchange(socket: &Path, method: &str, path: &str, body: &str) -> Result<Response> {
-    let request =
-        hyper::Request::builder().method(method).uri(path).header("host", "csvd").body(body.to_owned())?;
+    let request = hyper::Request::builder()
+        .method(method)
+        .uri(path)
+        .header("host", "csvd")
+        .header("connection", "close")
+        .body(body.to_owned())?;
     let stream = UnixStream::connect(socket)
         .map_err(|source| advise(ClientError::Connect { path: socket.into(), source }))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -33,7 +33,9 @@ fn every_command_takes_its_route_or_refuses_a_url() {
         (Cluster::new(), csv_api_server::description(), std::sync::mpsc::channel());
     let dir = proxy::start(&cluster, move |request| {
         sender.send(request.split_once(" HTTP").unwrap().0.split('?').next().unwrap().to_owned()).unwrap();
-        let is_harmless = request.starts_with("GET") || request.starts_with("PUT /v1/quorum ");
+        let is_harmless = ["GET", "PUT /v1/quorum ", "PUT /v1/rolling-updates/"]
+            .iter()
+            .any(|start| request.starts_with(start));
         if is_harmless { request } else { proxy::NOTHING }.to_owned()
     });
     std::fs::write(cluster.dir.path().join("token"), "t").unwrap();

@@ -89,9 +89,7 @@ mod tests {
         detector.step(&Input::Beat { from, incarnation: 1, sent_ms: 1, at_ms: 1 });
         assert!(detector.hears(from));
         (0..2).for_each(|_| detector.set_own_report(NodeReport::default()));
-        assert_eq!(
-            (detector.own_report.lock().number, detector.all_reports(7)[&NodeId(1)].incarnation),
-            (1, 7)
-        );
+        assert_eq!(detector.own_report.lock().number, 1);
+        assert_eq!(detector.all_reports(7)[&NodeId(1)].incarnation, 7);
     }
 }
