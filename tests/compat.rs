@@ -1,6 +1,7 @@
 //! Holds the public surface of earlier releases. `compat/surface.py` collects and compares it. `compat/stored.sh` does the same
 //! for their stored data.
 
+use anyhow::Context;
 use csv_tests::lab::Lab;
 use csv_tests::lab_setup::Setup;
 use csv_tests::{tools, wait};
@@ -38,11 +39,20 @@ fn the_surface_of_69eb7c3d_is_kept() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_stored_data_of_69eb7c3d_opens() -> anyhow::Result<()> {
+fn the_surface_of_3e6d0e9f_is_kept() -> anyhow::Result<()> {
+    surface_is_kept("compat/3e6d0e9f.txt", setup())
+}
+
+/// One after the other, because all samples have the same addresses.
+#[test]
+fn the_stored_data_of_every_level_opens() -> anyhow::Result<()> {
     csv_test_support::unless_privileged();
-    run(Command::new("bash")
-        .args(["compat/stored.sh", "check", "compat/69eb7c3d.tar.xz"])
-        .arg(tools::csvctl()?))
+    for (level, release) in [("2", "7fcfdc8"), ("4", "de46177"), ("7", "69eb7c3d"), ("10", "3e6d0e9f")] {
+        let sample = format!("compat/{release}.tar.xz");
+        run(Command::new("bash").args(["compat/stored.sh", "check", level, &sample]).arg(tools::csvctl()?))
+            .with_context(|| sample)?;
+    }
+    Ok(())
 }
 
 #[test]

@@ -315,13 +315,16 @@ mod tests {
 
     #[test]
     #[cfg(target_endian = "little")]
-    fn the_restart_state_of_69eb7c3d_opens() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::copy(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/compat/69eb7c3d.book"), &file).unwrap();
-        RestartFile::check(file.path()).unwrap();
-        let restart_file = RestartFile::go_on(file.path()).unwrap();
-        for kind in [Kind::Session, Kind::Init, Kind::Inode, Kind::Open, Kind::Lock] {
-            assert!(!restart_file.all(kind).is_empty(), "a running VM has left no {kind:?}");
+    fn the_restart_state_of_every_release_opens() {
+        for release in ["de46177", "69eb7c3d", "3e6d0e9f"] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::copy(format!("{}/../tests/compat/{release}.book", env!("CARGO_MANIFEST_DIR")), &file)
+                .unwrap();
+            RestartFile::check(file.path()).unwrap();
+            let restart_file = RestartFile::go_on(file.path()).unwrap();
+            for kind in [Kind::Session, Kind::Init, Kind::Inode, Kind::Open, Kind::Lock] {
+                assert!(!restart_file.all(kind).is_empty(), "a running VM has left no {kind:?}");
+            }
         }
     }
 
