@@ -12,12 +12,22 @@ use std::time::Duration;
 const FENCE_PAUSE: Duration = Duration::from_secs(1);
 
 impl Coordinator {
-    pub(super) async fn run_job(&self, job: Job) {
+    /// Called under the lock of the state. A fence does not wait for the pool, whose threads may all hang on the LUN.
+    pub(super) fn start_job(self: Arc<Self>, job: Job) {
+        if !matches!(job, Job::Fence(node, purpose) if self.start_fence(node, purpose)) {
+            Arc::clone(&self.state).pool.spawn(async move { self.run_job(job).await });
+        }
+    }
+
+    async fn run_job(&self, job: Job) {
         let Coherence { state, holders, sizes, orphans, .. } = &self.parts;
         match job {
             Job::Settle(file) => sizes.settle(file).await,
             Job::Flush(file) => match sizes.flush(file).await {
-                Ok(()) | Err(Errno::STALE) => {}
+                Ok(()) | Err(Errno::STALE) => {
+                    let core = &mut *state.lock();
+                    core.opens.tidy(file, core.layouts.is_active(file));
+                }
                 Err(errno) => state
                     .events
                     .report("commit", format!("writing the size or time of file {file} failed: {errno}")),
@@ -28,7 +38,8 @@ impl Coordinator {
                 state.lock().leases.is_evicting = false;
             }
             Job::Delist(node, session) => self.delist(node, session),
-            Job::Fence(node, purpose) => self.fence(node, purpose),
+            // Its thread could not be started.
+            Job::Fence(node, purpose) => state.lock().fence_ended(node, purpose, false),
             Job::RecallEverything => sizes.recall_everything().await,
         }
     }
@@ -50,7 +61,7 @@ impl Coordinator {
     }
 
     /// The cluster may take long, so this waits in a thread that does not keep the file system mounted.
-    fn fence(&self, node: NodeId, purpose: FenceFor) {
+    fn start_fence(&self, node: NodeId, purpose: FenceFor) -> bool {
         let state = Arc::clone(&self.state);
         let ask = move || {
             let is_fenced = (state.options.fence)(node);
@@ -59,9 +70,7 @@ impl Coordinator {
             }
             state.lock().fence_ended(node, purpose, is_fenced);
         };
-        if let Err(error) = std::thread::Builder::new().name("fence".into()).spawn(ask) {
-            tracing::error!(%error, "cannot start a thread");
-            self.state.lock().fence_ended(node, purpose, false);
-        }
+        let started = std::thread::Builder::new().name("fence".into()).spawn(ask);
+        started.inspect_err(|error| tracing::error!(%error, "cannot start a thread")).is_ok()
     }
 }

@@ -81,7 +81,7 @@ impl Coordinator {
         let runner = Arc::clone(&me);
         let core = Core::new(options, move |job| {
             if let Some(coordinator) = runner.get().and_then(Weak::upgrade) {
-                Arc::clone(&coordinator.state).pool.spawn(async move { coordinator.run_job(job).await });
+                coordinator.start_job(job);
             }
         });
         let state = State::new(core, pool);

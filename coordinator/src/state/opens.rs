@@ -100,7 +100,7 @@ impl OpenTable {
     }
 
     /// A guest disk remains one while it `has_layouts`.
-    pub(super) fn tidy(&mut self, file: FileId, has_layouts: bool) {
+    pub(crate) fn tidy(&mut self, file: FileId, has_layouts: bool) {
         let open = self.file(file);
         if open.count == 0 && !open.is_orphan && !(open.is_guest_disk && has_layouts) {
             self.files.remove(&file);

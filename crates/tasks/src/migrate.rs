@@ -5,7 +5,7 @@ use crate::runner::{self, Requester};
 use crate::{Backend, Result, machine};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, Role};
-use csv_cluster::db::{Batch, Claim, ClusterDb, Command, OperationChange};
+use csv_cluster::db::{Batch, Claim, ClusterDb, Command, OWNERS_LEVEL, OperationChange};
 use csv_vm::disk_move::Plan;
 use serde::Deserialize;
 
@@ -17,8 +17,22 @@ struct Move {
     plan: Plan,
 }
 
+/// Leaves out the moves that a node of the previous release has adopted and still drives. It claims their properties, and takes a
+/// missing one for a move that is resolved.
 fn leftovers(db: &ClusterDb) -> impl Iterator<Item = (&String, &String)> {
-    PREFIXES.iter().flat_map(|prefix| db.properties_with(prefix))
+    let is_old = |node| db.nodes.get(node).is_some_and(|node| node.feature_level < OWNERS_LEVEL);
+    let is_driven = move |key: &String| {
+        let claim = Claim::activity(key);
+        db.operations
+            .running
+            .values()
+            .any(|record| record.stage.claims.contains(&claim) && is_old(&record.driver))
+    };
+    PREFIXES.iter().flat_map(|prefix| db.properties_with(prefix)).filter(move |(key, _)| !is_driven(key))
+}
+
+fn is_adopted(db: &ClusterDb, key: &str) -> bool {
+    db.operations.holder(None, |claim| *claim == Claim::activity(key)).is_some()
 }
 
 pub(crate) fn is_pending(db: &ClusterDb) -> bool {
@@ -27,7 +41,7 @@ pub(crate) fn is_pending(db: &ClusterDb) -> bool {
 
 /// Until its conversion, no claim protects the files of an interrupted move.
 pub(crate) fn check_done(db: &ClusterDb) -> Result<()> {
-    if !is_pending(db) {
+    if !leftovers(db).any(|(key, _)| key.starts_with(PREFIXES[0]) && !is_adopted(db, key)) {
         return Ok(());
     }
     Err(Problem::new(
@@ -41,10 +55,9 @@ pub(crate) fn check_done(db: &ClusterDb) -> Result<()> {
 pub(crate) fn convert(node: &dyn Backend, db: &ClusterDb) -> Result<()> {
     for (key, value) in leftovers(db) {
         let mut commands = vec![Command::Property { key: key.clone(), value: None }];
-        // The previous release claims the property of a move that it has adopted.
-        let is_adopted = db.operations.holder(None, |claim| *claim == Claim::activity(key)).is_some();
+
         if let Ok(Move { vm, plan }) = serde_json::from_str(value)
-            && !is_adopted
+            && !is_adopted(db, key)
         {
             let by = Requester {
                 user: "the cluster".to_owned(),

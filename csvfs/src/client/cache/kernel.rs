@@ -7,7 +7,7 @@ use crate::client::inode::{Inode, InodeTable};
 use csv_sys::pool::{Mailbox, Service};
 use csv_types::ByteRange;
 use parking_lot::Mutex;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicIsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -25,9 +25,44 @@ struct Invalidation {
     waiters: Vec<Acknowledge>,
 }
 
+#[derive(Default)]
+struct Queue {
+    waiting: VecDeque<Invalidation>,
+    /// How many have left the queue.
+    taken: usize,
+    /// The number of each file's last invalidation, counted from the first that was ever queued.
+    last: HashMap<u64, usize>,
+}
+
+impl Queue {
+    fn push(&mut self, new: Invalidation) {
+        match self.last.get(&new.nodeid).filter(|_| self.waiting.len() >= MERGE_FROM) {
+            Some(number) => {
+                let old = &mut self.waiting[number - self.taken];
+                old.range =
+                    ByteRange::new(old.range.start.min(new.range.start), old.range.end.max(new.range.end));
+                old.waiters.extend(new.waiters);
+            }
+            None => {
+                self.last.insert(new.nodeid, self.taken + self.waiting.len());
+                self.waiting.push_back(new);
+            }
+        }
+    }
+
+    fn pop(&mut self) -> Option<Invalidation> {
+        let first = self.waiting.pop_front()?;
+        if self.last.get(&first.nodeid) == Some(&self.taken) {
+            self.last.remove(&first.nodeid);
+        }
+        self.taken += 1;
+        Some(first)
+    }
+}
+
 pub(crate) struct KernelCache {
     inodes: Arc<InodeTable>,
-    queue: Mutex<VecDeque<Invalidation>>,
+    queue: Mutex<Queue>,
     worker: OnceLock<Service>,
     stale_sizes: OnceLock<Mailbox<u64>>,
     /// The memory for the copies of all files' mapped pages, in pages.
@@ -78,22 +113,12 @@ impl KernelCache {
     }
 
     fn enqueue(&self, new: Invalidation) {
-        let mut queue = self.queue.lock();
-        let is_long = queue.len() >= MERGE_FROM;
-        match queue.iter_mut().rev().take_while(|_| is_long).find(|old| old.nodeid == new.nodeid) {
-            Some(old) => {
-                old.range =
-                    ByteRange::new(old.range.start.min(new.range.start), old.range.end.max(new.range.end));
-                old.waiters.extend(new.waiters);
-            }
-            None => queue.push_back(new),
-        }
-        drop(queue);
+        self.queue.lock().push(new);
         self.worker.get().inspect(|worker| worker.wake());
     }
 
     fn run(&self, drop_pages: &impl Fn(u64, ByteRange)) {
-        for Invalidation { nodeid, range, waiters } in std::iter::from_fn(|| self.queue.lock().pop_front()) {
+        for Invalidation { nodeid, range, waiters } in std::iter::from_fn(|| self.queue.lock().pop()) {
             if let Some(inode) = self.inodes.get(nodeid) {
                 let moment = inode.mapped.lock().now();
                 drop_pages(nodeid, range);
