@@ -95,8 +95,10 @@ fn run(args: &Args) -> anyhow::Result<()> {
     });
     let server = Arc::new(Server::new(Arc::clone(&daemon)));
     api::start(&daemon, &server, &args.config, api_sockets);
-    std::thread::spawn(move || server.serve(&listener, &stopped));
+    let serving = Arc::clone(&server);
+    std::thread::spawn(move || serving.serve(&listener, &stopped));
     stop.recv().context("the admin server stopped")?;
+    server.finish();
     watchdog.put_out();
     let _ = fs::remove_file(daemon.config.run_dir.join("csvd.sock"));
     daemon.event("csvd-ended", "csvd stopped".into());

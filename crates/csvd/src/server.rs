@@ -27,7 +27,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, thread};
 
@@ -48,6 +48,8 @@ const FENCE_LIMIT: Duration = Duration::from_secs(9);
 pub(crate) struct Server {
     daemon: Arc<Daemon>,
     connections: AtomicUsize,
+    /// Read-locked from the arrival of a `Stop` until its reply is written.
+    stops: RwLock<()>,
 }
 
 /// Puts the socket there, for root only. A stale one is replaced; the caller holds the daemon's lock.
@@ -62,7 +64,12 @@ pub(crate) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
 
 impl Server {
     pub(crate) fn new(daemon: Arc<Daemon>) -> Server {
-        Server { daemon, connections: AtomicUsize::new(0) }
+        Server { daemon, connections: AtomicUsize::new(0), stops: RwLock::default() }
+    }
+
+    /// Waits until every `Stop` has its reply. A shutdown of the cluster can end csvd while one is under way.
+    pub(crate) fn finish(&self) {
+        drop(self.stops.write());
     }
 
     /// Accepts connections until the process ends. `stopped` is told after a `Stop` has been carried out.
@@ -98,7 +105,7 @@ impl Server {
         let mut stream = BufReader::new(stream);
         while let Some(line) = read_line(&mut stream, LINE_BYTES_MAX)? {
             let request = serde_json::from_str(&line);
-            let stop = matches!(request, Ok(Request::Stop));
+            let stop = matches!(request, Ok(Request::Stop)).then(|| self.stops.read());
             let mut line = match request {
                 Ok(request) => serde_json::to_vec(&self.answer(pid, &request)),
                 Err(error) => match self.about_cluster(pid, &line, error) {
@@ -108,7 +115,7 @@ impl Server {
             }?;
             line.push(b'\n');
             let sent = stream.get_mut().write_all(&line);
-            if stop {
+            if stop.is_some() {
                 let _ = stopped.try_send(());
             }
             sent?;
