@@ -14,6 +14,8 @@ use std::time::Instant;
 /// The lists also change with the kernel's KVM module and the CPU's microcode.
 const PROBE_EVERY: Duration = Duration::from_secs(600);
 const RETRY: Duration = Duration::from_secs(5);
+/// How long a new VM waits for a node that has just started to report its QEMU.
+const REPORT_LIMIT: Duration = Duration::from_secs(20);
 
 pub(crate) fn record_hardware(api: &Api) -> ! {
     let node = &api.node.config().node;
@@ -26,7 +28,9 @@ pub(crate) fn record_hardware(api: &Api) -> ! {
         {
             std::thread::sleep(RETRY);
         }
-        while probed.elapsed() < PROBE_EVERY && qemu == csv_vm::qemu::installed_version() {
+        while probed.elapsed() < if types.is_some() { PROBE_EVERY } else { RETRY }
+            && qemu == csv_vm::qemu::installed_version()
+        {
             std::thread::sleep(RETRY);
         }
     }
@@ -55,6 +59,22 @@ pub(crate) fn type_warning(db: &ClusterDb, vm: &Resource) -> Option<String> {
             crate::names::told(nodes.into_iter())
         )
     })
+}
+
+/// The database once all running nodes have recorded their hardware, or after [`REPORT_LIMIT`].
+pub(crate) fn with_reports<D: std::ops::Deref<Target = ClusterDb>, E>(
+    mut read: impl FnMut() -> Result<D, E>,
+) -> Result<D, E> {
+    let began = Instant::now();
+    loop {
+        let db = read()?;
+        let is_missing =
+            db.nodes.values().any(|node| node.is_up() && recorded(&db, &types_key(&node.name)).is_none());
+        if !is_missing || began.elapsed() >= REPORT_LIMIT {
+            return Ok(db);
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
 }
 
 /// The type that all nodes have, or why that is not known.

@@ -73,7 +73,12 @@ pub(crate) fn put(
     let before = if exists == Some(true) { Some(named(&db, call)?) } else { named(&db, call).ok() };
     let (kind, group) =
         before.map_or((names::MACHINE, call.name()), |machine| (&machine.kind, &machine.group));
-    let note = if before.is_none() { crate::new_vm::add_defaults(&db, &mut properties) } else { Vec::new() };
+    let note = match before {
+        None => {
+            crate::new_vm::add_defaults(&*crate::new_vm::with_reports(|| call.fresh_db())?, &mut properties)
+        }
+        Some(_) => Vec::new(),
+    };
     let placement = GroupSpec { preferred: preferred.or(placement.preferred), ..placement };
     let spec = ResourceSpec {
         kind: Some(kind.to_owned()),
