@@ -152,8 +152,9 @@ fn a_blocked_operation_keeps_its_vm_stopped_until_it_finishes_or_is_abandoned() 
 fn the_property_of_an_interrupted_format_is_removed() {
     let [leader, _] = nodes();
     set(&leader, "formatting.n2", "1");
-    assert!(begin(&leader.backend(), &root(), &Toy).unwrap_err().detail.contains("being converted"));
+    assert!(crate::migrate::is_pending(&leader.backend().db().unwrap()));
     adoption::look(&leader.backend()).unwrap();
+    assert!(!crate::migrate::is_pending(&leader.backend().db().unwrap()));
     assert_eq!(leader.ended(&start(&leader)).state, TaskState::Done);
 }
 
