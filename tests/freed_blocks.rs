@@ -26,7 +26,8 @@ const PATTERN_MIB: &str = "4";
 const PATTERN_FILES_MIN: u64 = 16;
 const DEADLINE: Duration = Duration::from_secs(600);
 
-const CREATE: How = How { create: true, exclusive: false, truncate: false, append: false, direct: false };
+const CREATE: How =
+    How { create: true, exclusive: false, truncate: false, append: false, direct: false, read_only: false };
 
 fn rounds() -> u64 {
     if csv_tests::full() { 60 } else { 4 }

@@ -1,11 +1,13 @@
 """The programs of ordinary_files.rs. Each runs in the volume, and prints its result."""
 
+import errno
 import fcntl
 import mmap
 import os
 import sqlite3
 import sys
 import time
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
@@ -28,6 +30,9 @@ def database():
 
 def prepare():
     Path("counter").write_bytes(bytes(1 << 16))
+    Path("words").write_bytes(bytes(1 << 16))
+    Path("published").write_bytes(bytes(1 << 18))
+    Path("growing").touch()
     database().executescript("pragma journal_mode=wal; create table sale(id)")
 
 
@@ -44,6 +49,22 @@ def increment(node):
 
 def counter():
     return int.from_bytes(Path("counter").read_bytes()[:8], "little")
+
+
+def store_own_word(node):
+    """Without a lock or a pause, so that the holder of the pages faults again at once."""
+    with open("words", "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        words, done = memoryview(mapped).cast("Q"), 0
+        for _ in rounds(node, 20):
+            for page in list(range(16)) * 50:
+                words[page * 512 + int(node[-1])] += 1
+                done += 1
+        words.release()
+    return done
+
+
+def own_words():
+    return sum(memoryview(Path("words").read_bytes()).cast("Q"))
 
 
 def insert(node):
@@ -90,6 +111,77 @@ def store():
     mapped = mmap.mmap(file, 0)
     os.close(file)
     mapped[:] = b"x" * len(mapped)
+
+
+def shared_words(board):
+    """Memory that all nodes of the lab share, outside the volume."""
+    with open(board, "r+b") as file:
+        return memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
+
+
+def publish_or_read(board, node):
+    """n3 overwrites one file and appends to another. The others count the reads that miss a finished write."""
+    finished, stale = shared_words(board), 0
+    if node == "n3":
+        for version in rounds(node, 1):
+            for name, offset in [("published", 200_000), ("growing", (version - 1) * 8)]:
+                file = os.open(name, os.O_WRONLY)
+                os.pwrite(file, version.to_bytes(8, "little"), offset)
+                os.close(file)
+            finished[0] = version
+            time.sleep(version % 4 / 500)
+        return 0
+    published, growing = os.open("published", os.O_RDONLY), os.open("growing", os.O_RDONLY)
+    for _ in rounds(node, 1):
+        least = finished[0]
+        for file, offset in [(published, 200_000), (growing, max(least - 1, 0) * 8)]:
+            stale += int.from_bytes(os.pread(file, 8, offset), "little") < least
+    return stale
+
+
+def read_until_told(board):
+    """The words of the board are the least version, the order to stop, and the sign that reading has begun."""
+    words, stale = shared_words(board), 0
+    file = os.open("published", os.O_RDONLY)
+    while not words[1]:
+        least = words[0]
+        with suppress(OSError):
+            stale += os.pread(file, 1, 0)[0] < least
+        words[2] = 1
+        time.sleep(0.001)
+    return stale
+
+
+def log_records(board):
+    acknowledged = shared_words(board)
+    log = os.open("records", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    while not acknowledged[1]:
+        os.write(log, b"%09d\n" % acknowledged[0])
+        acknowledged[0] += 1
+        time.sleep(0.001)
+    os.close(log)
+    return acknowledged[0]
+
+
+def count_records(path):
+    records = [int(line) for line in Path(path).read_bytes().splitlines()]
+    assert records == list(range(len(records)))
+    return len(records)
+
+
+def write_when_full():
+    file = os.open("late", os.O_WRONLY | os.O_CREAT)
+    Path("opened").touch()
+    while Path("opened").exists():
+        time.sleep(0.05)
+    step = "write"
+    try:
+        os.write(file, bytes(900 << 10))
+        step = "close"
+        os.close(file)
+    except OSError as error:
+        return f"{step}: {errno.errorcode[error.errno]}"
+    return "no error"
 
 
 if __name__ == "__main__":

@@ -30,10 +30,10 @@ impl<'a> Writer<'a> {
         agent.expect(&Op::Open { slot: 0, name: "file".into(), how }, &Reply::Done)?;
         let write = |mib: u64| Op::Write { slot: 0, offset: mib * MIB, len: MIB, seed: 1 };
         (0..3).try_for_each(|mib| agent.expect(&write(mib), &WRITTEN))?;
-        // A small write goes through the coordinator. It is not synced before the fault, and must not be reported as lost.
+        // A small write that is no append goes through the coordinator. It is not synced before the fault, and must not be reported as lost.
         let how = How { direct: false, ..how };
         agent.expect(&Op::Open { slot: 1, name: "small".into(), how }, &Reply::Done)?;
-        agent.expect(&Op::Write { slot: 1, offset: 0, len: 100, seed: 2 }, &Reply::Count { count: 100 })?;
+        agent.expect(&Op::Write { slot: 1, offset: 1, len: 100, seed: 2 }, &Reply::Count { count: 100 })?;
         lab.lab("hang-path", &["n1"])?;
         agent.send(&write(3))?;
         let mut writer = Writer { lab, agent };

@@ -143,6 +143,8 @@ fn keep(client: &Arc<VolumeClient>, inode: Arc<Inode>, disk: Disk) -> std::io::R
     if !client.attached.add(&uuid, inode.file) {
         return Ok(());
     }
+    // Cached readers must pass the gate from now on.
+    client.meta.changed(inode.file);
     let counted = disk.counts().unwrap_or_default();
     let keeper = Keeper { client: client.clone(), inode, disk, counted, told: String::new() };
     let started = std::thread::Builder::new().name("disk".into()).spawn(move || keeper.run());

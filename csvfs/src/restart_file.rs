@@ -54,9 +54,11 @@ pub(crate) enum Kind {
     Barred,
     /// Every request was answered before the end.
     Quiet,
+    /// Appends and attributes that were acknowledged and not sent.
+    Gathered,
 }
 
-const KINDS: [Kind; 16] = [
+const KINDS: [Kind; 17] = [
     Kind::Format,
     Kind::Session,
     Kind::Lease,
@@ -73,6 +75,7 @@ const KINDS: [Kind; 16] = [
     Kind::Loss,
     Kind::Barred,
     Kind::Quiet,
+    Kind::Gathered,
 ];
 
 /// Names a record: what it is about, and of which thing.
@@ -171,6 +174,11 @@ impl RestartFile {
             }
         }
         Ok(())
+    }
+
+    /// The path of a file that belongs to this one, if this one is kept.
+    pub(crate) fn beside(&self, extension: &str) -> Option<PathBuf> {
+        self.kept.as_ref().map(|kept| kept.path.with_extension(extension))
     }
 
     /// Is anything written down at all?

@@ -43,7 +43,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 /// A larger write would be written twice for little gain, in bytes.
-const WRITE_BYTES_MAX: usize = 64 << 10;
+const WRITE_BYTES_MAX: usize = 256 << 10;
 /// So many new files and directories in one period are a burst. A single file, as the image of a machine, is
 /// made where the file system wants it.
 pub(crate) const BURST_MIN: u32 = 8;
@@ -210,12 +210,19 @@ impl Intents<'_> {
         Ok(())
     }
 
-    /// As [`BackingFs::write`], if the file is young. With false the caller has to write.
-    pub(crate) fn write_logged(&self, file: FileId, offset: u64, data: &Bytes) -> bool {
+    /// As [`BackingFs::write`], and then sets `attr`, if the file is young. With false the caller has to write.
+    pub(crate) fn write_logged(
+        &self,
+        file: FileId,
+        offset: u64,
+        data: &Bytes,
+        attr: Option<SetAttr>,
+    ) -> bool {
         data.len() <= WRITE_BYTES_MAX
             && self.change_young(file, |fd| {
                 self.fs.journaled.lock().remove(&file);
                 pwrite_full(fd, data, offset)?;
+                attr.map_or(Ok(()), |set| set_attr_of(fd, &set))?;
                 Ok(Intent { offset, data: data.clone(), ..intent(&self.fs.attr_of(fd, file)?) })
             })
     }

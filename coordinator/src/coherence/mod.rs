@@ -1,8 +1,9 @@
 //! Makes the coordinator's view of a file current, and its changes safe, while nodes hold layouts and leases of it.
 //!
-//! Locks are taken in this order, and within each kind by ascending file ID: directory locks, guards, file locks, the core's lock.
+//! Locks are taken in this order, and within each kind by ascending file ID: directory locks, delegations, guards, file locks, the core's lock.
 
 mod copies;
+mod delegations;
 mod guards;
 mod holders;
 mod orphans;
@@ -11,6 +12,7 @@ mod turns;
 mod writers;
 
 pub(crate) use copies::{PendingCopies, PendingCopy};
+pub(crate) use delegations::{Delegations, Undelegated};
 pub(crate) use guards::{Guard, Guards};
 pub(crate) use holders::Holders;
 pub(crate) use orphans::Orphans;
@@ -27,6 +29,7 @@ pub(crate) struct Coherence {
     pub(crate) state: Arc<State>,
     pub(crate) fs: Arc<BackingFs>,
     pub(crate) copies: Arc<PendingCopies>,
+    pub(crate) delegations: Delegations,
     pub(crate) turns: Turns,
     pub(crate) guards: Guards,
     pub(crate) holders: Holders,
@@ -42,10 +45,16 @@ impl Coherence {
         let guards = Guards { state: state.clone(), fs: fs.clone(), copies: copies.clone() };
         let sizes =
             Sizes { state: state.clone(), fs: fs.clone(), guards: guards.clone(), holders: holders.clone() };
-        let orphans =
-            Orphans { state: state.clone(), fs: fs.clone(), guards: guards.clone(), turns: turns.clone() };
+        let orphans = Orphans {
+            state: state.clone(),
+            fs: fs.clone(),
+            guards: guards.clone(),
+            holders: holders.clone(),
+            turns: turns.clone(),
+        };
         let writers =
             Writers { state: state.clone(), fs: fs.clone(), holders: holders.clone(), sizes: sizes.clone() };
-        Coherence { state, fs, copies, turns, guards, holders, sizes, orphans, writers }
+        let delegations = Delegations { state: state.clone() };
+        Coherence { state, fs, copies, delegations, turns, guards, holders, sizes, orphans, writers }
     }
 }

@@ -2,26 +2,41 @@
 //! blocks under a layout (safety rule 8), and are deleted when nobody has them open and nothing of them is granted.
 
 use super::guards::Guards;
+use super::holders::Holders;
 use super::turns::Turns;
 use crate::backing::BackingFs;
-use crate::state::State;
+use crate::state::{NOBODY, State};
 use csv_proto::Attr;
-use csv_types::{ByteRange, FileId};
+use csv_types::{ByteRange, FileId, NodeId};
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::time::Instant;
+
+/// Keep this until the file has lost its last name. It gets no lease meanwhile.
+pub(crate) struct Removal {
+    state: Arc<State>,
+    file: FileId,
+    pub(crate) needs_orphan: bool,
+}
+
+impl Drop for Removal {
+    fn drop(&mut self) {
+        self.state.lock().leases.dying.remove(&self.file);
+    }
+}
 
 #[derive(Clone)]
 pub(crate) struct Orphans {
     pub(super) state: Arc<State>,
     pub(super) fs: Arc<BackingFs>,
     pub(super) guards: Guards,
+    pub(super) holders: Holders,
     pub(super) turns: Turns,
 }
 
 impl Orphans {
     /// Does anybody need the file besides its names? With its lock held, the answer cannot become yes.
-    pub(crate) fn in_use(&self, file: FileId) -> bool {
+    fn in_use(&self, file: FileId) -> bool {
         let core = self.state.lock();
         let layout = core.layouts.file(file);
         core.layouts.table.is_busy(file)
@@ -30,9 +45,16 @@ impl Orphans {
             || layout.eof.is_some()
     }
 
-    /// True if the file must become an orphan when it loses its last name. The caller holds its lock.
-    pub(crate) fn needs_orphan(&self, file: FileId) -> bool {
-        self.in_use(file) || self.fs.freeing().is_slow(file)
+    /// Decides whether the file must become an orphan when it loses its last name. The caller holds its lock. Node `by` has registered
+    /// the handles that it opened under a lease; others do that only when their lease is broken.
+    pub(crate) fn begin_removal(&self, file: FileId, by: NodeId) -> Removal {
+        let is_leased = {
+            let mut core = self.state.lock();
+            core.leases.dying.insert(file);
+            core.is_leased(file, by)
+        };
+        let needs_orphan = is_leased || self.in_use(file) || self.fs.freeing().is_slow(file);
+        Removal { state: self.state.clone(), file, needs_orphan }
     }
 
     /// True if the space of a deleted file is about to become free.
@@ -58,6 +80,7 @@ impl Orphans {
 
     /// Deletes an orphan, if it is still true that nobody has it open. What is granted of it is taken back first.
     pub(crate) async fn free_orphan(&self, file: FileId) {
+        self.holders.take_attr_leases(file, NOBODY).await;
         let Ok(guard) = self.guards.guard(file, ByteRange::ALL, None, false).await else { return };
         let lock = self.state.locks.exclusive(file).await;
         let needed = {

@@ -76,6 +76,7 @@ impl Served {
             last_epoch: 0,
             replays_intents: true,
             claims_guest_disks: true,
+            delegates: true,
             history: None,
         };
         let endpoint = Endpoint::from_shared(format!("http://{}", self.addr)).unwrap();

@@ -1,7 +1,7 @@
 //! Attributes as an answer: fresh, and with a lease where there can be one.
 
 use crate::backing::BackingFs;
-use crate::coherence::{Coherence, Holders, Sizes};
+use crate::coherence::{Coherence, Delegations, Holders, Sizes};
 use crate::request::Answer;
 use crate::state::{Note, State, Subject};
 use csv_proto::{Attr, reply};
@@ -11,12 +11,15 @@ use std::sync::Arc;
 
 const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
+/// With less free space, no delegation is granted, so that a write itself reports a full volume or subvolume.
+const DELEGATION_ROOM_BYTES: u64 = 128 << 20;
 
 #[derive(Clone)]
 pub(crate) struct Answers {
     state: Arc<State>,
     fs: Arc<BackingFs>,
     holders: Holders,
+    delegations: Delegations,
     sizes: Sizes,
 }
 
@@ -26,6 +29,7 @@ impl Answers {
             state: parts.state.clone(),
             fs: parts.fs.clone(),
             holders: parts.holders.clone(),
+            delegations: parts.delegations.clone(),
             sizes: parts.sizes.clone(),
         }
     }
@@ -45,6 +49,17 @@ impl Answers {
         Ok(Answer { body: Some(reply::Body::Attr(attr)), leases, ..Answer::default() })
     }
 
+    /// For [`Answer::delegate`]. A `handle` of 0 has not requested one.
+    pub(crate) fn delegation(&self, handle: u64, file: FileId) -> Option<(u64, FileId)> {
+        let free = || {
+            self.fs
+                .projects()
+                .statfs(file)
+                .map_or(0, |space| space.bavail.saturating_mul(space.frsize.into()))
+        };
+        (handle != 0 && free() >= DELEGATION_ROOM_BYTES).then_some((handle, file))
+    }
+
     /// Adds which extended attributes the file has. Where they cannot be listed, the node asks for each.
     pub(crate) fn with_xattrs(&self, file: FileId, attr: Attr) -> Attr {
         self.fs.xattrs().listxattr(file, true).map_or(attr, |names| attr.with_xattrs(&names))
@@ -59,6 +74,8 @@ impl Answers {
                 return Err(Errno::INTR);
             }
         }
+        // A node may have reclaimed a delegation since the call began.
+        self.delegations.recall(file, node).await?;
         self.sizes.fresh_attr(file, Some(node)).await
     }
 }

@@ -189,7 +189,11 @@ impl FileData {
         let file = file_id(write.file)?;
         let len = write.data.len() as u64;
         let end = write.offset.checked_add(len).ok_or(Errno::FBIG)?;
-        let span = if write.append { Span::Append } else { Span::Bytes(ByteRange::new(write.offset, end)) };
+        let span = if write.append || len == 0 {
+            Span::Append
+        } else {
+            Span::Bytes(ByteRange::new(write.offset, end))
+        };
         if call.applied.is_none() {
             let own = self.own(file, span).await?;
             self.kill_set_id(file, write.kill_suidgid)?;
@@ -198,26 +202,28 @@ impl FileData {
                     self.durability.once(call, Some(State::Appending(logged_span(file, own.size, len))));
                 once.of_data(file).run_plain(|| self.fs.write(file, own.size, &write.data))?;
             } else if write.sync
-                || !self
-                    .durability
-                    .try_logged(call, |fs| fs.intents().write_logged(file, write.offset, &write.data))
+                || !self.durability.try_logged(call, |fs| {
+                    fs.intents().write_logged(file, write.offset, &write.data, write.attr)
+                })
             {
                 self.fs.write(file, write.offset, &write.data)?;
+                write.attr.map(|set| self.fs.setattr(file, &set)).transpose()?;
             }
             if write.sync {
                 self.fs.fsync(file, true)?;
             }
         }
         self.holders.changed(call.at.node, &[Change::attr(file)]).await;
-        self.counted(call, file, len).await
+        let delegate = self.answers.delegation(write.delegate_to, file);
+        Ok(Answer { delegate, ..self.counted(call, file, len).await? }.into())
     }
 
     /// A count, with the file's attributes as they are now.
-    async fn counted(&self, call: &Call, file: FileId, value: u64) -> Result<Done, Fail> {
+    async fn counted(&self, call: &Call, file: FileId, value: u64) -> Result<Answer, Fail> {
         let note = self.holders.lease(call.at.node, file, Subject::Attr);
         let attr = self.answers.with_xattrs(file, self.sizes.fresh_attr(file, Some(call.at.node)).await?);
         let leases = note.into_iter().collect();
-        Ok(Answer { body: Some(count(value, Some(attr))), leases, ..Answer::default() }.into())
+        Ok(Answer { body: Some(count(value, Some(attr))), leases, ..Answer::default() })
     }
 
     pub(crate) async fn fallocate(&self, call: &Call, op: Fallocate) -> Result<Done, Fail> {
@@ -271,7 +277,7 @@ impl FileData {
     pub(crate) async fn copy_range(&self, call: &Call, op: CopyRange) -> Result<Done, Fail> {
         let (src, dst) = (file_id(op.src)?, file_id(op.dst)?);
         if let Some(applied) = call.applied {
-            return self.counted(call, dst, applied.count).await;
+            return self.counted(call, dst, applied.count).await.map(Done::from);
         }
         self.sizes.freshen(src, None).await?;
         let len = op.len.min(self.sizes.size(src).await?.saturating_sub(op.src_offset));
@@ -312,7 +318,7 @@ impl FileData {
             self.durability.once(call, None).of_data(dst).run(copy)?.count
         };
         self.holders.changed(call.at.node, &[Change::attr(dst)]).await;
-        self.counted(call, dst, copied).await
+        self.counted(call, dst, copied).await.map(Done::from)
     }
 
     pub(crate) async fn fsync(&self, call: &Call, op: Fsync) -> Result<Done, Fail> {

@@ -6,7 +6,7 @@
 use super::answers::Answers;
 use super::data::FileData;
 use crate::backing::{Applied, BackingFs, CredScope, Kind, Slot, State, id_in};
-use crate::coherence::{Coherence, Holders, Orphans, Sizes, Writers};
+use crate::coherence::{Coherence, Delegations, Holders, Orphans, Sizes, Writers};
 use crate::journal::Durability;
 use crate::request::{Answer, Call, Done, Fail, count};
 use crate::snapshots::{Snapshots, Subvolumes};
@@ -39,6 +39,7 @@ pub(crate) struct Namespace {
     pub(super) state: Arc<crate::state::State>,
     pub(super) fs: Arc<BackingFs>,
     pub(super) holders: Holders,
+    delegations: Delegations,
     pub(super) sizes: Sizes,
     pub(super) orphans: Orphans,
     pub(super) writers: Writers,
@@ -60,6 +61,7 @@ impl Namespace {
             state: parts.state.clone(),
             fs: parts.fs.clone(),
             holders: parts.holders.clone(),
+            delegations: parts.delegations.clone(),
             sizes: parts.sizes.clone(),
             orphans: parts.orphans.clone(),
             writers: parts.writers.clone(),
@@ -83,6 +85,7 @@ impl Namespace {
                 other => other?,
             };
             let file = file_id(attr.file)?;
+            let _undelegated = self.delegations.exclude(file).await?;
             match self.answers.attr_answer(call.at.node, file, vec![names]).await {
                 Err(Errno::STALE) => {}
                 other => return Ok(other?.into()),
@@ -122,7 +125,7 @@ impl Namespace {
         match self.named_answer(call.at.node, parent, id_in(made.file)?).await {
             // Another node has removed it already. At ESTALE the kernel would create it a second time.
             Err(fail) if fail.errno == Errno::STALE => Ok(reply::Body::Attr(made).into()),
-            other => other,
+            other => other.map(Done::from),
         }
     }
 
@@ -192,9 +195,9 @@ impl Namespace {
     }
 
     /// A new name's attributes and those of its directory, with leases on all.
-    async fn named_answer(&self, node: NodeId, parent: FileId, file: FileId) -> Result<Done, Fail> {
+    async fn named_answer(&self, node: NodeId, parent: FileId, file: FileId) -> Result<Answer, Fail> {
         let (notes, dir) = self.dir_told(node, parent);
-        Ok(Answer { dir, ..self.answers.attr_answer(node, file, notes).await? }.into())
+        Ok(Answer { dir, ..self.answers.attr_answer(node, file, notes).await? })
     }
 
     /// A directory whose names the node has changed: what it may cache of it, and the new attributes. Without them (the
@@ -213,6 +216,12 @@ impl Namespace {
         let (notes, dir) = self.dir_told(node, dir);
         let leases = notes.into_iter().collect::<Option<Vec<Note>>>().unwrap_or_default();
         Answer { dir, leases, ..Answer::default() }.into()
+    }
+
+    pub(crate) fn renamed_answer(&self, node: NodeId, from: FileId, to: FileId) -> Done {
+        let [(first, dir), (second, new_dir)] = [from, to].map(|dir| self.dir_told(node, dir));
+        let leases = first.into_iter().chain(second).collect::<Option<Vec<Note>>>().unwrap_or_default();
+        Answer { dir, new_dir, leases, ..Answer::default() }.into()
     }
 
     pub(crate) async fn create(&self, call: &Call, create: Create) -> Result<Done, Fail> {
@@ -240,13 +249,19 @@ impl Namespace {
                 (file, false)
             }
         };
+        let _undelegated = if existed { Some(self.delegations.exclude(file).await?) } else { None };
         if existed {
+            // The node may have given the call up while it waited.
+            if self.state.lock().sessions.is_withdrawn(call.at) {
+                return Err(Errno::INTR.into());
+            }
             self.announce_writer(call, file, create.flags).await?;
             self.open_file(call, create.handle, file, create.flags, call.cred.uid != 0).await?;
         } else {
             self.holders.changed(call.at.node, &[Change::directory_told(parent)]).await;
         }
-        self.named_answer(call.at.node, parent, file).await
+        let delegate = self.answers.delegation(if create.delegate { create.handle } else { 0 }, file);
+        Ok(Answer { delegate, ..self.named_answer(call.at.node, parent, file).await? }.into())
     }
 
     pub(crate) async fn open(&self, call: &Call, open: Open) -> Result<Done, Fail> {
@@ -264,6 +279,12 @@ impl Namespace {
             if claimed? {
                 self.holders.changed(call.at.node, &[Change::attr(file)]).await;
                 return Ok(count(open.uncommitted_size(), None).into());
+            }
+        }
+        if open.delegate {
+            let core = &mut *self.state.lock();
+            if core.may_reclaim(call.at.node) && core.delegations.reclaim(file, call.at.node, open.handle) {
+                return Ok(count(0, None).into());
             }
         }
         if !is_new {

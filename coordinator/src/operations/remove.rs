@@ -29,7 +29,8 @@ impl Namespace {
                 self.orphans.linger(file, &attr);
             }
             let once = self.removing(call, parent, name, file);
-            if last && self.orphans.needs_orphan(file) {
+            let removal = last.then(|| self.orphans.begin_removal(file, call.at.node));
+            if removal.as_ref().is_some_and(|removal| removal.needs_orphan) {
                 once.run_plain(|| self.fs.orphans().unlink_into(parent, name, file))?;
                 self.orphans.orphaned(file);
             } else {
@@ -72,7 +73,7 @@ impl Namespace {
         if call.applied.is_some() {
             return Ok(Done::nothing());
         }
-        let mut changes = vec![Change::directory(parent), Change::directory(new_parent)];
+        let mut changes = vec![Change::directory_told(parent), Change::directory_told(new_parent)];
         {
             // In order of their ids, so that two renames cannot wait for each other.
             let (first, second) = (parent.min(new_parent), parent.max(new_parent));
@@ -92,7 +93,7 @@ impl Namespace {
             match target {
                 Some(target) if rename.flags == 0 && target.file != source.file => {
                     changes.push(moved(&target)?);
-                    self.rename_over(once, &target, (parent, name), (new_parent, new_name)).await?;
+                    self.rename_over(call, once, &target, (parent, name), (new_parent, new_name)).await?;
                 }
                 other => {
                     if let Some(target) = other {
@@ -111,13 +112,14 @@ impl Namespace {
             }
         }
         self.holders.changed(call.at.node, &changes).await;
-        Ok(Done::nothing())
+        Ok(self.renamed_answer(call.at.node, parent, new_parent))
     }
 
     /// Replaces `target`. If it is needed it first gets its orphan name, so that it has a name at every moment and
     /// the replaced name never points nowhere.
     async fn rename_over(
         &self,
+        call: &Call,
         once: Once<'_>,
         target: &Attr,
         from: (FileId, &[u8]),
@@ -131,7 +133,8 @@ impl Namespace {
         let rename = || {
             once.run_plain(|| self.fs.with_reserve(|| self.fs.names().rename(from.0, from.1, to.0, to.1, 0)))
         };
-        if !last || !self.orphans.needs_orphan(file) {
+        let removal = last.then(|| self.orphans.begin_removal(file, call.at.node));
+        if !removal.as_ref().is_some_and(|removal| removal.needs_orphan) {
             rename()?;
             self.died(file, last);
             return Ok(());

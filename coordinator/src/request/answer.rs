@@ -13,6 +13,10 @@ pub(crate) struct Answer {
     pub(crate) body: Option<reply::Body>,
     /// Attributes of the directory whose names the call changed.
     pub(crate) dir: Option<csv_proto::Attr>,
+    /// Those of the target's directory, after a rename.
+    pub(crate) new_dir: Option<csv_proto::Attr>,
+    /// This handle gets a write delegation of the file, if that is safe when the reply leaves.
+    pub(crate) delegate: Option<(u64, csv_types::FileId)>,
     /// What the node may cache of it, if all of this still stands when the reply leaves.
     pub(crate) leases: Vec<Note>,
     /// The call's change is lost unless the intent log is kept up to here.

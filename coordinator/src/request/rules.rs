@@ -1,6 +1,6 @@
 //! What has to be known of an operation besides how it is done, in one table.
 
-use csv_proto::{Open, SetLock, call::Op};
+use csv_proto::{CopyRange, Fsync, LayoutGet, Link, Open, SetLock, call::Op};
 use csv_types::FileId;
 
 /// When an operation may run.
@@ -93,6 +93,24 @@ pub(crate) fn rules(op: &Op) -> Rules {
         Op::CopyRange(op) => once(When::Normal, files(&[op.dst])),
         Op::Write(op) => once(When::Normal, files(&[op.file])),
     }
+}
+
+/// The files of which an operation must see all that has been gathered under a write delegation. The holder itself uses writes and
+/// layouts to send that, so those do not wait for its own delegation.
+pub(crate) fn needs_gathered(op: &Op, is_holder: impl Fn(FileId) -> bool) -> Vec<FileId> {
+    let Rules { changes, reads, .. } = rules(op);
+    let mut files = [changes.files, reads.files].concat();
+    if let Op::LayoutGet(LayoutGet { file, .. })
+    | Op::Fsync(Fsync { file, .. })
+    | Op::Link(Link { file, .. })
+    | Op::CopyRange(CopyRange { src: file, .. }) = op
+    {
+        files.extend(ids(&[*file]));
+    }
+    let is_exempt = reclaims(op) || matches!(op, Op::LayoutCommit(_) | Op::Getxattr(_) | Op::Listxattr(_));
+    let is_for_sending = matches!(op, Op::Write(_) | Op::LayoutGet(_) | Op::Fsync(_));
+    files.retain(|file| !(is_exempt || is_for_sending && is_holder(*file)));
+    files
 }
 
 /// Whether an operation gives a file a name, under which an application expects to find it after a sync.

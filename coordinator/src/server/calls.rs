@@ -73,11 +73,12 @@ impl Coordinator {
             return;
         }
         let waits_for_lock = matches!(&call.op, Some(call::Op::Setlk(set)) if set.wait);
+        let is_registration = matches!(&call.op, Some(call::Op::Open(open)) if open.is_registration());
         let answer = if let Some(reply) = session.replies.get(call.id) {
             Some(reply.clone())
-        } else if self.state.phases.is_moving() {
+        } else if self.state.phases.is_moving() && !is_registration {
             Some(moved(call.id))
-        } else if session.calls() >= max && !waits_for_lock {
+        } else if session.calls() >= max && !waits_for_lock && !is_registration {
             let reason = format!("more than {max} concurrent calls");
             Some(Reply { id: call.id, errno: Errno::AGAIN.raw_os_error(), reason, ..Reply::default() })
         } else {
@@ -174,13 +175,37 @@ impl Coordinator {
                 Answer { errno: fail.errno.raw_os_error(), reason: fail.reason, ..Answer::default() }
             }
         };
-        let Answer { errno, reason, body, dir: dir_attr, logged, is_durable, leases } = answer;
+        let Answer {
+            errno,
+            reason,
+            body,
+            dir: dir_attr,
+            new_dir: new_dir_attr,
+            delegate,
+            logged,
+            is_durable,
+            leases,
+        } = answer;
         self.fs.damage().note(errno);
         let core = &mut *self.state.lock();
         let lease = core.leases.confirms(&leases);
+        let is_delegated = lease
+            && core.sessions.of_call(at).is_some()
+            && delegate.is_some_and(|(handle, file)| core.delegate(at.node, handle, file));
         core.sessions.reply(
             at,
-            Reply { id: at.id, errno, reason, lease, dir_attr, logged, is_durable, body },
+            Reply {
+                id: at.id,
+                errno,
+                reason,
+                lease,
+                dir_attr,
+                new_dir_attr,
+                logged,
+                is_durable,
+                is_delegated,
+                body,
+            },
             keep,
         );
     }
@@ -206,6 +231,15 @@ fn in_order(core: &mut Core, at: CallRef, op: &call::Op) -> bool {
     if let call::Op::Close(close) = op {
         // It needs no thread, and an unlink behind it makes no orphan.
         core.close(at, close.handle);
+        core.sessions.reply_soon(at);
+        return false;
+    }
+    if let call::Op::Open(open) = op
+        && open.is_registration()
+    {
+        // The acknowledgement of an invalidation, or an unlink, may follow. Its node bounds the number of these handles.
+        let _refused =
+            csv_proto::file_id(open.file).map(|file| core.opens.open(at.node, open.handle, file, usize::MAX));
         core.sessions.reply_soon(at);
         return false;
     }

@@ -2,9 +2,10 @@
 
 use super::Coordinator;
 use crate::backing::id_in;
+use crate::coherence::Undelegated;
 use crate::operations::names::Make;
 use crate::options::Order;
-use crate::request::rules::When;
+use crate::request::rules::{When, needs_gathered};
 use crate::request::{Call, Done, Fail, count, data};
 use crate::snapshots::{Catalog, Reservations};
 use crate::state::{Right, wire_extent};
@@ -17,21 +18,29 @@ use rustix::io::Errno;
 const MAP_PAGE_EXTENTS: usize = 16_384;
 
 impl Coordinator {
-    /// Does one operation, when it may run.
-    pub(crate) async fn perform(&self, call: &Call, op: Op, when: When) -> Result<Done, Fail> {
+    /// Waits until an operation may run. Its files are not delegated again while the result is kept.
+    async fn await_turn(&self, call: &Call, op: &Op, when: When) -> Result<Vec<Undelegated>, Errno> {
         if when != When::Always {
             self.state.phases.grace_over().await;
         }
-        if when == When::Normal {
+        let is_holder = |file| self.state.lock().delegations.holder(file) == Some(call.at.node);
+        // Gathered appends were acknowledged before the maintenance began, and every look at their file waits for them.
+        let is_gathered = matches!(op, Op::Write(write) if write.attr.is_some() && csv_proto::file_id(write.file).is_ok_and(is_holder));
+        if when == When::Normal && !is_gathered {
             self.state.phases.maintenance_over().await;
         }
+        let mut undelegated = Vec::new();
+        for file in needs_gathered(op, is_holder) {
+            undelegated.push(self.parts.delegations.exclude(file).await?);
+        }
         // Begun before the handover, but what counts is what has been done.
-        if self.state.phases.is_moving() {
-            return Err(Errno::INTR.into());
-        }
-        if when == When::Normal && self.state.lock().sessions.is_withdrawn(call.at) {
-            return Err(Errno::INTR.into());
-        }
+        let is_withdrawn = when == When::Normal && self.state.lock().sessions.is_withdrawn(call.at);
+        if is_withdrawn || self.state.phases.is_moving() { Err(Errno::INTR) } else { Ok(undelegated) }
+    }
+
+    /// Does one operation, when it may run.
+    pub(crate) async fn perform(&self, call: &Call, op: Op, when: When) -> Result<Done, Fail> {
+        let _undelegated = self.await_turn(call, &op, when).await?;
         Catalog(&self.snapshots).check_mutable(&op)?;
         let _admitted = Reservations(&self.snapshots).admit(call, &op).await?;
         match op {

@@ -40,7 +40,10 @@ impl Coordinator {
             Job::Delist(node, session) => self.delist(node, session),
             // Its thread could not be started.
             Job::Fence(node, purpose) => state.lock().fence_ended(node, purpose, false),
-            Job::RecallEverything => sizes.recall_everything().await,
+            Job::RecallEverything => {
+                let _ends_with_a_handover = self.parts.delegations.exclude_all(|_| true).await;
+                sizes.recall_everything().await;
+            }
         }
     }
 

@@ -48,6 +48,7 @@ impl Coordinator {
             log_kept: self.log_kept,
             reclaims_rights: true,
             confirms_sizes: true,
+            delegates: true,
             ..Welcome::default()
         };
         self.state.lock().connect(node, hello, outbox, volume)

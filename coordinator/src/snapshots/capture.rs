@@ -91,6 +91,7 @@ impl<'a> Capture<'a> {
         }
         pause.directories.clear();
         (0..entries.len()).try_for_each(|at| self.create_with_parents(at, &mut pause))?;
+        drop(pause);
         self.clone_blocks().await?;
         self.set_attributes().await?;
         Ok((self.copies.iter().flatten().copied().collect(), paused))

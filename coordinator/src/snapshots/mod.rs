@@ -42,7 +42,7 @@ pub(crate) use unshare::Unsharer;
 pub(crate) use workspace::Workspace;
 
 use crate::backing::{BackingFs, MapError};
-use crate::coherence::{Coherence, Guards, Holders, Orphans, PendingCopies, Sizes, Turns};
+use crate::coherence::{Coherence, Delegations, Guards, Holders, Orphans, PendingCopies, Sizes, Turns};
 use crate::journal::Durability;
 use crate::request::Fail;
 use crate::state::State;
@@ -58,6 +58,7 @@ pub(crate) struct Snapshots {
     fs: Arc<BackingFs>,
     copies: Arc<PendingCopies>,
     turns: Turns,
+    delegations: Delegations,
     guards: Guards,
     holders: Holders,
     sizes: Sizes,
@@ -82,6 +83,7 @@ impl Snapshots {
             fs: parts.fs.clone(),
             copies: parts.copies.clone(),
             turns: parts.turns.clone(),
+            delegations: parts.delegations.clone(),
             guards: parts.guards.clone(),
             holders: parts.holders.clone(),
             sizes: parts.sizes.clone(),

@@ -5,7 +5,7 @@
 
 use super::tree::Tree;
 use super::{Catalog, Result, Snapshots};
-use crate::coherence::Guard;
+use crate::coherence::{Guard, Undelegated};
 use crate::state::{Exclusive, Shared};
 use csv_types::snapshot::RefusalKind;
 use csv_types::{ByteRange, FileId};
@@ -26,12 +26,15 @@ pub(super) struct Pause {
     /// The entries of the open or large files, in the order in which to release them.
     pub(super) urgent: Vec<usize>,
     pub(super) began: Instant,
+    _undelegated: Undelegated,
 }
 
 impl Pause {
     pub(super) async fn begin(service: &Snapshots, root: FileId, paths: &[Vec<u8>]) -> Result<(Tree, Pause)> {
         let (tree, directories) = list_locked(service, root, paths).await?;
         let urgent = urgent(service, &tree);
+        let regular = tree.all(FileType::RegularFile);
+        let _undelegated = service.delegations.exclude_all(|file| regular.contains(&file)).await?;
         // A recall takes a round trip. Idle layouts of small files are recalled before any image waits for that.
         for entry in tree.entries.iter().filter(|entry| entry.size < LARGE_BYTES) {
             if service.state.lock().layouts.table.is_busy(entry.file) {
@@ -39,13 +42,13 @@ impl Pause {
             }
         }
         let (began, mut guards, mut files) = (Instant::now(), Vec::new(), HashMap::new());
-        for file in tree.all(FileType::RegularFile) {
+        for file in regular {
             guards.push((file, service.guards.recall(file, ByteRange::ALL, None, false).await?));
         }
         for (file, guard) in guards {
             files.insert(file, (service.state.locks.exclusive(file).await, guard));
         }
-        Ok((tree, Pause { files, directories, urgent, began }))
+        Ok((tree, Pause { files, directories, urgent, began, _undelegated }))
     }
 }
 
@@ -61,7 +64,10 @@ fn urgent(service: &Snapshots, tree: &Tree) -> Vec<usize> {
 /// Lists the tree with all its directories locked, so that no name in it changes.
 async fn list_locked(service: &Snapshots, root: FileId, paths: &[Vec<u8>]) -> Result<(Tree, Vec<Shared>)> {
     let list = || Tree::list(&service.fs, root, paths, Catalog(service).directory());
-    let mut dirs = list()?.all(FileType::Directory);
+    let first = list()?;
+    let (mut dirs, files) = (first.all(FileType::Directory), first.all(FileType::RegularFile));
+    // A slow holder of a delegation must not be waited for with the directories locked.
+    let _undelegated = service.delegations.exclude_all(|file| files.contains(&file)).await?;
     for _ in 0..TRIES_MAX {
         let mut locks = Vec::new();
         for dir in &dirs {

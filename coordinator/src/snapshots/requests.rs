@@ -52,6 +52,9 @@ async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
     if !request.is_read_only() && !matches!(request, Request::Release(_)) && call.applied.is_none() {
         caller.check_driver(super::drivers::PATIENT)?;
     }
+    // A reservation would refuse what a node has gathered and acknowledged before.
+    let reserves = matches!(request, Request::Reserve { .. } | Request::Replace(_) | Request::Restore { .. });
+    let _undelegated = if reserves { Some(service.delegations.exclude_all(|_| true).await?) } else { None };
     match request {
         Request::Subvolumes { request } => return Subvolumes(service).serve(request).await,
         Request::Compact(step) => return compaction::run(service, &step).await.map(Reply::Compacted),

@@ -232,6 +232,8 @@ impl<'a> Reservations<'a> {
         // A snapshot or clone holds its source open only from the end of its pause, during which it has the file's lock.
         for (file, _) in reserved.regular_files() {
             drop(self.0.state.locks.shared(file).await);
+            // The nodes then register what they have opened under their leases.
+            self.0.holders.take_attr_leases(file, crate::state::NOBODY).await;
         }
         self.until(CLOSE_LIMIT, || self.first_open(reserved)).await
     }

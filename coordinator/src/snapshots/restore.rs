@@ -201,8 +201,10 @@ impl Replacement<'_> {
         let (fs, entry) = (&self.service.fs, &self.planner.tree.entries[step.entry]);
         let (from, replaced) =
             (self.copies[entry.parent.unwrap_or(0)].file, step.replaced.as_ref().and_then(regular));
+        let removal = replaced.map(|file| self.service.orphans.begin_removal(file, NOBODY));
         let is_needed = |file: &FileId| {
-            fs.attr(*file).is_ok_and(|attr| attr.nlink == 1) && self.service.orphans.needs_orphan(*file)
+            fs.attr(*file).is_ok_and(|attr| attr.nlink == 1)
+                && removal.as_ref().is_some_and(|removal| removal.needs_orphan)
         };
         // If the rename fails, only the orphan name is removed later.
         let orphan = replaced.filter(is_needed);

@@ -103,7 +103,8 @@ impl Workspace<'_> {
     async fn remove_file(self, dir: FileId, name: &[u8], file: FileId) -> Result<(), Errno> {
         let Workspace(service) = self;
         let _lock = service.state.locks.exclusive(file).await;
-        if service.fs.attr(file)?.nlink <= 1 && service.orphans.needs_orphan(file) {
+        let removal = service.orphans.begin_removal(file, NOBODY);
+        if service.fs.attr(file)?.nlink <= 1 && removal.needs_orphan {
             service.fs.orphans().unlink_into(dir, name, file)?;
             service.orphans.orphaned(file);
         } else {

@@ -1,5 +1,5 @@
-//! The coordinator's requests that a node must acknowledge: queries of a size, and invalidations. Each is kept until then, and is
-//! resent when the session resumes.
+//! The coordinator's requests that a node must acknowledge: queries of a size, invalidations, and recalls of delegations. Each is
+//! kept until then, and is resent when the session resumes.
 
 use super::sessions::SessionTable;
 use csv_proto::server_message::Body;
@@ -77,10 +77,12 @@ impl Callbacks {
         self.to(node).any(|callback| !callback.waiter.is_closed())
     }
 
+    /// A recall of a delegation has no deadline, because its holder may be waiting for the LUN.
     pub(super) fn overdue(&self, limit: Duration) -> impl Iterator<Item = NodeId> {
         self.pending
             .values()
             .take_while(move |callback| callback.sent_at.elapsed() > limit)
+            .filter(|callback| !matches!(callback.body, Body::DelegationRecall(_)))
             .map(|callback| callback.node)
     }
 

@@ -1,6 +1,7 @@
 //! The tables together, and the decisions about files that span them.
 
 use super::callbacks::{Callbacks, Wait};
+use super::delegations::DelegationTable;
 use super::grace::Grace;
 use super::layouts::LayoutServer;
 use super::leases::{Change, LeaseTable, Note, Subject};
@@ -39,6 +40,7 @@ pub(crate) struct Core {
     pub(crate) callbacks: Callbacks,
     pub(crate) opens: OpenTable,
     pub(crate) leases: LeaseTable,
+    pub(crate) delegations: DelegationTable,
     pub(crate) layouts: LayoutServer,
     pub(crate) locks: LockServer,
     pub(crate) redirect: RedirectGate,
@@ -68,6 +70,7 @@ impl Core {
             callbacks: Callbacks::default(),
             opens: OpenTable::default(),
             leases: LeaseTable::default(),
+            delegations: DelegationTable::default(),
             layouts: LayoutServer::new(options.epoch, options.recall_ms),
             locks: LockServer::new(),
             redirect: RedirectGate::default(),
@@ -119,6 +122,7 @@ impl Core {
         if self.sessions.of_call(at).is_some()
             && let Some(file) = self.opens.close(at.node, handle)
         {
+            self.delegations.closed(file, at.node, handle);
             self.review(file);
         }
     }
@@ -154,10 +158,13 @@ impl Core {
 
     /// Lets the node cache what a reply is going to show, if that is safe.
     pub(crate) fn lease(&mut self, node: NodeId, file: FileId, subject: Subject) -> Option<Note> {
-        let mut writers =
-            self.layouts.writers(file).chain(self.layouts.file(file).mapping.iter().flatten().copied());
+        let mapping = self.layouts.file(file).mapping.iter().flatten().copied();
+        let mut writers = self.layouts.writers(file).chain(mapping).chain(self.delegations.holder(file));
+        let is_dying = self.leases.dying.contains(&file) || self.opens.file(file).is_freeing;
         // During the grace period the writers are not known, and a reclaim breaks no lease.
-        if subject == Subject::Attr && (self.grace.is_some() || writers.any(|writer| writer != node)) {
+        if subject == Subject::Attr
+            && (self.grace.is_some() || is_dying || writers.any(|writer| writer != node))
+        {
             return None;
         }
         let note = self.leases.grant(node, file, subject, self.options.limits.leased_files_max);
@@ -167,6 +174,23 @@ impl Core {
             self.start(Job::EvictLeases(changes));
         }
         note
+    }
+
+    /// True if a node other than `except` may still use an attribute lease on the file, and so may have opened it without a call.
+    pub(crate) fn is_leased(&self, file: FileId, except: NodeId) -> bool {
+        self.leases.has_other_holder(file, except)
+            || self.callbacks.invalidations().any(|(node, of)| of == file && node != except)
+    }
+
+    /// Grants a write delegation if no other handle or node knows of the file. The reply must leave under the same lock.
+    pub(crate) fn delegate(&mut self, node: NodeId, handle: u64, file: FileId) -> bool {
+        self.opens.is_only_handle(node, handle, file)
+            && !self.opens.file(file).is_guest_disk
+            && !self.phases.is_in_maintenance()
+            && self.sessions.iter().all(|(_, session)| session.delegates)
+            && !self.is_leased(file, node)
+            && self.layouts.table.grants(file).all(|(holder, ..)| holder == node)
+            && self.delegations.grant(file, node, handle)
     }
 
     /// Breaks the leases that a node's changes have made stale.

@@ -5,7 +5,7 @@
 //! leases of other nodes are broken and acknowledged, and then it is answered.
 
 use csv_types::{FileId, NodeId};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// When there is no room for leases, this part of them is taken back at once.
 const ROOM_SHARE: usize = 16;
@@ -67,6 +67,8 @@ pub(crate) struct LeaseTable {
     last_number: u64,
     /// Some leases are being broken, because the table is full.
     pub(crate) is_evicting: bool,
+    /// These files are losing their last name. A node that got a lease could open one before it learns that.
+    pub(crate) dying: HashSet<FileId>,
 }
 
 impl LeaseTable {

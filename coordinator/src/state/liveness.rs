@@ -54,7 +54,8 @@ impl Core {
         let connected =
             self.sessions.attach(node, &hello.session, outbox, self.options.limits.replies_per_session_max);
         let grace = self.may_reclaim(node);
-        if let Some(session) = self.sessions.get(node) {
+        if let Some(session) = self.sessions.get_mut(node) {
+            session.delegates = hello.delegates;
             // The first Welcome may have been lost, so a node that has not reclaimed must begin with that.
             let (resumed, smb_token) = (session.has_reclaimed, session.token.clone().into());
             let welcome = Welcome { resumed, smb_token, grace, order: Some(self.mode_order(node)), ..volume };
@@ -235,6 +236,7 @@ impl Core {
         self.layouts.step(&mut self.sessions, Input::NodeGone { node });
         self.locks.end_session(node, session.id);
         self.leases.forget_node(node);
+        self.delegations.forget_node(node);
         self.opens.close_all(node);
         touched.extend(self.opens.files().map(|(file, _)| file));
         touched.into_iter().for_each(|file| self.review(file));

@@ -5,6 +5,7 @@
 
 mod callbacks;
 mod core;
+mod delegations;
 mod extent_index;
 mod file_locks;
 mod grace;

@@ -70,6 +70,12 @@ impl OpenTable {
         self.handles.get(&node).is_some_and(|handles| handles.values().any(|open| *open == file))
     }
 
+    /// True if this handle is all that has the file open.
+    pub(super) fn is_only_handle(&self, node: NodeId, handle: u64, file: FileId) -> bool {
+        self.file(file).count == 1
+            && self.handles.get(&node).and_then(|handles| handles.get(&handle)) == Some(&file)
+    }
+
     pub(super) fn files_on(&self, node: NodeId) -> impl Iterator<Item = FileId> {
         self.handles.get(&node).into_iter().flat_map(|handles| handles.values().copied())
     }

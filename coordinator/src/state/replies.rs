@@ -23,7 +23,7 @@ impl ReplyCache {
 
     pub(crate) fn put(&mut self, mut reply: Reply) {
         // What may be cached under a lease is only certain at the time of the first reply.
-        reply.lease = false;
+        (reply.lease, reply.is_delegated) = (false, false);
         let id = reply.id;
         if self.replies.insert(id, reply).is_none() {
             self.order.push_back(id);

@@ -18,7 +18,7 @@ const USER: Cred = Cred { uid: 1000, gid: 100, pid: 1, umask: 0o027 };
 
 fn create(node: &Node, dir: FileId, name: &str) -> Op {
     let (parent, name, flags) = (Some(dir.into()), name.to_owned().into(), libc::O_EXCL.cast_unsigned());
-    Op::Create(Create { parent, name, mode: 0o666, flags, handle: node.new_id() })
+    Op::Create(Create { delegate: false, parent, name, mode: 0o666, flags, handle: node.new_id() })
 }
 
 fn mkdir(dir: FileId, name: &str) -> Op {

@@ -3,6 +3,7 @@
 mod aged;
 mod attributes;
 mod compaction;
+mod delegations;
 mod first_writes;
 mod full_volume;
 mod grace;

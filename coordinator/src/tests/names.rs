@@ -161,8 +161,10 @@ fn a_change_takes_others_leases_before_it_is_answered() {
             new_name: "h".into(),
             ..csv_proto::Rename::default()
         };
-        a.ok(Op::Rename(rename));
-        assert!(a.was_invalidated(dir), "a rename's reply tells nothing of the directories");
+        let renamed = a.ok(Op::Rename(rename));
+        assert!(renamed.lease && !a.was_invalidated(dir), "the directories are in the reply");
+        let now = attr(&a.ok(Op::Getattr(GetAttr { file: a.root() })));
+        assert_eq!([renamed.dir_attr.unwrap().mtime, renamed.new_dir_attr.unwrap().mtime], [now.mtime; 2]);
     });
 }
 
@@ -255,7 +257,14 @@ fn what_is_created_belongs_to_the_caller() {
     on_each_fs(|rig| {
         let a = rig.node(N1);
         let cred = Some(csv_proto::Cred { uid: 1000, gid: 100, pid: 1, umask: 0o027 });
-        let op = Create { parent: a.root(), name: "mine".into(), mode: 0o666, flags: 0, handle: 1 };
+        let op = Create {
+            delegate: false,
+            parent: a.root(),
+            name: "mine".into(),
+            mode: 0o666,
+            flags: 0,
+            handle: 1,
+        };
         let call = Call { id: 50, cred, op: Some(Op::Create(op)), ..Call::default() };
         let made = attr(&a.finish(a.start_as(call)));
         assert_eq!((made.uid, made.gid, made.mode & 0o777), (1000, 100, 0o640));

@@ -23,6 +23,8 @@ struct Seen {
     recalls: Vec<Recall>,
     invalidated: Vec<Invalidate>,
     queries: usize,
+    /// Only a test answers these.
+    delegation_recalls: Vec<u64>,
     revoked: Option<String>,
     closed: bool,
     sizes_written: Vec<u64>,
@@ -89,6 +91,7 @@ impl Node {
             last_epoch,
             replays_intents: true,
             claims_guest_disks: true,
+            delegates: true,
             history: Some(csv_proto::CallHistory {
                 epoch: last_epoch,
                 last_call: Some(LAST_ID.load(Ordering::SeqCst)),
@@ -147,6 +150,9 @@ impl Node {
                 if answers {
                     self.send(client_message::Body::InvalidateAck(InvalidateAck { id: invalidate.id }));
                 }
+            }
+            server_message::Body::DelegationRecall(recall) => {
+                self.see(|seen| seen.delegation_recalls.push(recall.id))
             }
             server_message::Body::Revoked(revoked) => self.see(|seen| {
                 seen.revoked.get_or_insert(revoked.reason);
@@ -264,6 +270,13 @@ impl Node {
         self.wait("recall", |seen| seen.recalls.first().copied())
     }
 
+    /// Waits for the recall of a delegation, runs `send`, and acknowledges the recall.
+    pub(crate) fn return_delegation(&self, send: impl FnOnce()) {
+        let id = self.wait("DelegationRecall", |seen| seen.delegation_recalls.pop());
+        send();
+        self.send(client_message::Body::InvalidateAck(InvalidateAck { id }));
+    }
+
     pub(crate) fn wait_revoked(&self) -> String {
         self.wait("Revoked", |seen| seen.revoked.clone())
     }
@@ -299,6 +312,7 @@ impl Node {
 
     pub(crate) fn create(&self, name: &str, handle: u64) -> FileId {
         let op = csv_proto::Create {
+            delegate: false,
             parent: self.root(),
             name: name.to_owned().into(),
             mode: 0o644,

@@ -83,7 +83,14 @@ fn mkdir(node: &Node, name: &str) -> Op {
 
 fn create(node: &Node, name: &'static str, flags: i32) -> Op {
     let (parent, flags) = (node.root(), flags.cast_unsigned());
-    Op::Create(Create { parent, name: name.into(), mode: 0o644, flags, handle: node.new_id() })
+    Op::Create(Create {
+        delegate: false,
+        parent,
+        name: name.into(),
+        mode: 0o644,
+        flags,
+        handle: node.new_id(),
+    })
 }
 
 fn rename(node: &Node, name: &'static str, new_name: &'static str, flags: u32) -> Op {

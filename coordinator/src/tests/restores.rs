@@ -110,6 +110,7 @@ fn open(file: FileId, flags: i32, handle: u64) -> Op {
 
 fn create(dir: FileId, name: &str) -> Op {
     Op::Create(Create {
+        delegate: false,
         parent: Some(dir.into()),
         name: name.to_owned().into(),
         mode: 0o644,

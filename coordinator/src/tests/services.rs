@@ -43,12 +43,12 @@ fn the_coherence_services_settle_guard_and_delete_a_file() {
         fs.space().make_written(file, ByteRange::new(0, 1 << 20)).unwrap();
         sizes.reclaim_file(file).await;
         assert_eq!((fs.sizes().logical_size(file), sizes.size(file).await), (Ok(None), Ok(5)));
-        assert!(holders.lease(N2, file, crate::state::Subject::Attr).is_some());
+        assert!(holders.lease(N1, file, crate::state::Subject::Attr).is_some());
         writers.claim(call, file, &Default::default()).await.unwrap();
         writers.displace_absent(file, N1).await.unwrap();
         assert_eq!(WriterRecord::load(fs, file).unwrap().unwrap().nodes, [].into());
         let guard = guards.guard(file, ByteRange::ALL, None, false).await.unwrap();
-        assert!(orphans.needs_orphan(file));
+        assert!(orphans.begin_removal(file, N1).needs_orphan);
         drop(guard);
         fs.orphans().unlink_into(fs.root(), b"f", file).unwrap();
         orphans.orphaned(file);

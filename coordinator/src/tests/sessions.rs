@@ -75,6 +75,7 @@ fn hello_must_fit() {
             last_epoch: 0,
             replays_intents: true,
             claims_guest_disks: true,
+            delegates: true,
             history: None,
         };
         for bad in [

@@ -25,7 +25,14 @@ fn act(node: &Node, rng: &mut StdRng, opens: &mut BTreeSet<u64>) {
     let op = match rng.random_range(0..12) {
         0 | 1 => {
             opens.insert(handle);
-            Op::Create(Create { parent: node.root(), name: name(rng), mode: 0o644, flags: 0, handle })
+            Op::Create(Create {
+                delegate: false,
+                parent: node.root(),
+                name: name(rng),
+                mode: 0o644,
+                flags: 0,
+                handle,
+            })
         }
         2 => Op::Unlink(csv_proto::Unlink { parent: node.root(), name: name(rng), ..Default::default() }),
         3 => Op::Rename(Rename {

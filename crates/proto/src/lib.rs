@@ -99,6 +99,15 @@ impl generated::LayoutGrant {
 /// A write lock on this byte, which no application can address, is the right to a file's writable mappings.
 pub const PAGE_RIGHT_BYTE: u64 = (1 << 63) + 1;
 
+impl Open {
+    /// True if this only registers a handle that a node has opened under its attribute lease. Such a call keeps its place among the
+    /// node's messages, and no limit on calls applies to it.
+    #[must_use]
+    pub fn is_registration(&self) -> bool {
+        self.is_open && !self.guest_disk && !self.reclaim
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,3 +7,4 @@ pub mod events;
 pub mod pool;
 pub mod proc;
 pub mod replace;
+pub mod standing;

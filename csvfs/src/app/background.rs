@@ -76,6 +76,8 @@ fn check_pages(app: &Arc<App>) {
 }
 
 fn commit_files(app: &Arc<App>) {
+    app.client.delegations.release_memory();
+    let _continues_in_the_background = app.client.gatherer.send_all(JOB_STEP);
     app.client.syncer.commit_all();
     if app.client.blocks.bufs.release_if_idle(BUFFERS_IDLE_S) {
         csv_lun::sys::release_free_memory();

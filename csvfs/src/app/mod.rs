@@ -178,6 +178,7 @@ fn start(config: Config, volume: VolumeConfig) -> Result<Arc<App>> {
         events,
         restart_file: device.restart_file.clone(),
     }));
+    client.lease.follow(csv_sys::standing::Standing::of(&config.local.run_dir));
     client.meta.expose_to(Box::new(Arc::downgrade(&device)), &client.inodes.all());
     crate::disks::inherit(&client)?;
     let runtime = net_runtime()?;
@@ -355,6 +356,7 @@ impl App {
         }
         let app = self.clone();
         std::thread::spawn(move || {
+            app.client.gatherer.stop();
             app.client.syncer.commit_all();
             app.device.unmount();
             // Open files keep the connection alive; they must not keep the volume from being handed over.

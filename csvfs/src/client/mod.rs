@@ -5,7 +5,7 @@
 //! | [`channel`] | Calls to the coordinator, across reconnects and restarts |
 //! | [`inode`] | The kernel's inodes, and the state of each file |
 //! | [`state`] | The session's lease, the I/O mode, and counters |
-//! | [`cache`] | Cached attributes, names and pages |
+//! | [`cache`] | Cached attributes, names and pages, and gathered appends |
 //! | [`open`] | Open files, their locks, and guest disks |
 //! | [`io`] | Blocks, direct or redirected |
 //! | [`layouts`] | Requesting, using and returning layouts |
@@ -27,11 +27,12 @@ pub(crate) mod state;
 pub(crate) mod turns;
 
 use crate::client::cache::attrs::Attributes;
+use crate::client::cache::delegations::Delegations;
 use crate::client::cache::kernel::KernelCache;
 use crate::client::cache::meta::MetaCache;
 use crate::client::cache::pages::CachedPages;
 use crate::client::channel::{Channel, Signal};
-use crate::client::data::{PageWriter, Reader, Services, Syncer, Writer};
+use crate::client::data::{Gatherer, PageWriter, Reader, Services, Syncer, Writer};
 use crate::client::inode::InodeTable;
 use crate::client::io::blocks::BlockIo;
 use crate::client::io::path::LunPath;
@@ -94,6 +95,8 @@ pub(crate) struct VolumeClient {
     pub(crate) page_rights: Arc<PageRights>,
     pub(crate) cached_pages: CachedPages,
     pub(crate) syncer: Arc<Syncer>,
+    pub(crate) delegations: Arc<Delegations>,
+    pub(crate) gatherer: Arc<Gatherer>,
 }
 
 /// What a [`VolumeClient`] is made of.
@@ -131,10 +134,11 @@ impl VolumeClient {
         let writer = Writer::new(&base, &lower);
         let pages = PageWriter::new(&base, &lower, &reader, &writer);
         let syncer = Syncer::new(&base, &lower);
+        let gatherer = Gatherer::new(&base, &lower, &writer, &syncer);
         let page_rights = PageRights::new(&base, &lower.files);
         let cached_pages = CachedPages::new(&base, &lower.attrs, &lower.kernel, &lower.files);
         let Base { chan, inodes, modes, attached, counts, events, restart_file, lease } = base;
-        let Services { meta, kernel, attrs, files, guests, path, smb, blocks, layouts } = lower;
+        let Services { meta, kernel, attrs, delegations, files, guests, path, smb, blocks, layouts } = lower;
         let client = VolumeClient {
             volume,
             mount_point,
@@ -169,6 +173,8 @@ impl VolumeClient {
             page_rights,
             cached_pages,
             syncer,
+            delegations,
+            gatherer,
         };
         client.go_on(open::open_files(&client.restart_file).1);
         client
@@ -176,6 +182,11 @@ impl VolumeClient {
 
     /// The administrator has the volume offline, or not any more: programs are told at once instead of waiting for a coordinator.
     pub(crate) fn set_offline(&self, on: bool) {
+        if on {
+            self.gatherer.stop()
+        } else {
+            self.delegations.set_stopped(false)
+        }
         if self.chan.set_offline(on) {
             self.path.claim.give_up();
             self.modes.wake();

@@ -53,8 +53,16 @@ impl VolumeClient {
             if self.chan.guests.is_displaced(handle) {
                 return Ok(());
             }
-            let op = proto::Open { reclaim: true, ..self.guests.request(handle, open) };
+            let delegate = layouts && self.delegations.needs_reclaim(open.file, handle);
+            let op = proto::Open { reclaim: true, delegate, ..self.guests.request(handle, open) };
             let reply = self.gone_is_fine(self.chan.call_reclaim(Op::Open(op)))?;
+            // The previous release cannot keep other nodes away, but has let none change the file during its grace period.
+            if delegate
+                && self.lease.has_delegations()
+                && reply.as_ref().is_ok_and(|reply| reply.body.is_none())
+            {
+                self.chan.end_tenure();
+            }
             if op.guest_disk {
                 self.guests.answered(&op, open.file, reply.as_ref().map_err(|errno| *errno));
             }

@@ -8,12 +8,12 @@ use super::VolumeClient;
 use super::channel::Caller;
 use super::channel::unanswered::Taken;
 use super::inode::{FileIo, Inode};
+use super::open::leased_opens::OF_REQUEST;
 use crate::restart_file::{Key, Kind, RestartFile, file_of, value};
 use csv_proto as proto;
 use csv_types::{ByteRange, FileId};
 use proto::call::Op;
 use rustix::io::Errno;
-use std::sync::atomic::Ordering;
 use uuid::Uuid;
 
 const SESSION: Key = Key(Kind::Session, [0; 4]);
@@ -56,14 +56,14 @@ impl VolumeClient {
             let Some(inode) = self.inodes.by_file(open.file) else { continue };
             let mut io = inode.io.lock();
             match open.flags.cast_signed() & libc::O_ACCMODE {
+                libc::O_RDONLY if handle & OF_REQUEST != 0 => self.files.leased.register(*handle, open.file),
                 libc::O_RDONLY => {}
-                access => {
+                _ => {
                     io.direct_writes.made(self.chan.epoch());
                     if inode.is_unsynced() {
                         io.at_coordinator.made(self.chan.epoch());
                         self.sync_soon(&inode, &mut io);
                     }
-                    inode.may_be_mapped.fetch_or(access == libc::O_RDWR, Ordering::Relaxed);
                 }
             }
             if self.restart_file.get(Key(Kind::Loss, [*handle, 0, 0, 0])).is_some() {

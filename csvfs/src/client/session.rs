@@ -37,6 +37,7 @@ impl VolumeClient {
             last_epoch: 0,
             replays_intents: true,
             claims_guest_disks: true,
+            delegates: true,
             history: Some(self.chan.history()),
         }
     }
@@ -91,11 +92,14 @@ impl VolumeClient {
         // not told yet it would give to others.
         self.meta.clear();
         self.cached_pages.leases_lost();
+        self.files.leased.reclaim_begins();
         let keep_layouts = (welcome.grace || welcome.resumed) && lease_was_alive;
         if !keep_layouts {
             self.chan.guests.session_lost();
+            self.chan.end_tenure();
             self.drop_layouts();
         }
+        self.gatherer.end_all();
         self.lease.renew(hello_ms);
         if !first {
             let what = if keep_layouts { "layouts are reclaimed" } else { "layouts are lost" };
@@ -180,6 +184,9 @@ impl VolumeClient {
             In::Invalidate(invalidate) => {
                 if let Ok(file) = proto::file_id(invalidate.file) {
                     self.meta.invalidate(file, invalidate.names);
+                    self.files.leased.lease_broken(file);
+                    // Another call has changed its attributes, as an unlink does.
+                    self.gatherer.recalled(file, || ());
                     if let Some(inode) = self.inodes.by_file(file).filter(|_| invalidate.attr) {
                         self.kernel.size_stale(&inode);
                         self.cached_pages.lease_broken(&inode);
@@ -187,12 +194,21 @@ impl VolumeClient {
                 }
                 self.chan.post(Out::InvalidateAck(proto::InvalidateAck { id: invalidate.id }));
             }
+            In::DelegationRecall(proto::DelegationRecall { id, file }) => {
+                let (chan, epoch) = (self.chan.clone(), self.chan.epoch());
+                // The next coordinator uses the same IDs for other callbacks.
+                let acknowledge =
+                    move || chan.post_in(epoch, Out::InvalidateAck(proto::InvalidateAck { id }));
+                self.gatherer.recalled(proto::file_id(file).unwrap_or_default(), acknowledge);
+            }
             In::ModeOrder(order) => {
                 self.modes.ordered(order.fs_redirected, order.maintenance);
                 self.report_status();
             }
             In::Revoked(revoked) => {
                 self.lease.end();
+                self.chan.end_tenure();
+                self.gatherer.end_all();
                 self.meta.clear();
                 self.drop_layouts();
                 self.events.report(

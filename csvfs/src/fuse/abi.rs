@@ -17,10 +17,12 @@ pub(crate) const OUT_HEADER_BYTES: usize = 16;
 pub(crate) const LOOKUP: u32 = 1;
 pub(crate) const FORGET: u32 = 2;
 pub(crate) const GETATTR: u32 = 3;
+pub(crate) const SETATTR: u32 = 4;
 pub(crate) const UNLINK: u32 = 10;
 pub(crate) const OPEN: u32 = 14;
 pub(crate) const READ: u32 = 15;
 pub(crate) const WRITE: u32 = 16;
+pub(crate) const STATFS: u32 = 17;
 pub(crate) const RELEASE: u32 = 18;
 pub(crate) const FSYNC: u32 = 20;
 pub(crate) const SETXATTR: u32 = 21;
@@ -36,6 +38,7 @@ pub(crate) const SETLKW: u32 = 33;
 pub(crate) const CREATE: u32 = 35;
 pub(crate) const INTERRUPT: u32 = 36;
 pub(crate) const DESTROY: u32 = 38;
+pub(crate) const IOCTL: u32 = 39;
 pub(crate) const BATCH_FORGET: u32 = 42;
 pub(crate) const FALLOCATE: u32 = 43;
 pub(crate) const READDIRPLUS: u32 = 44;
@@ -50,9 +53,6 @@ const READ_LOCKOWNER: u32 = 2;
 pub(crate) const WRITE_KILL_SUIDGID: u32 = 4;
 /// `FUSE_SETXATTR_ACL_KILL_SGID`.
 const SETXATTR_ACL_KILL_SGID: u32 = 1;
-/// `FOPEN_DIRECT_IO | FOPEN_PARALLEL_DIRECT_WRITES`: direct I/O keeps the file's pages out of this node's cache;
-/// parallel writes are ordered by layouts.
-const OPEN_FLAGS: u32 = 1 | 1 << 6;
 /// Bytes of the longest request that [`super::meta`] takes, without its header: `fuse_create_in` and a name.
 pub(crate) const META_BODY_BYTES_MAX: usize = 16 + 256;
 /// `FUSE_LK_FLOCK`.
@@ -275,6 +275,43 @@ impl FsyncIn {
 pub(crate) fn getattr_handle(bytes: &[u8]) -> Option<u64> {
     const GETATTR_FH: u32 = 1;
     if u32_at(bytes, 0)? & GETATTR_FH == 0 { None } else { u64_at(bytes, 8) }
+}
+
+/// The command of a `fuse_ioctl_in`.
+pub(crate) fn ioctl_command(bytes: &[u8]) -> Option<u32> {
+    u32_at(bytes, 12)
+}
+
+/// `fuse_setattr_in`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SetAttrIn {
+    /// 0 if the request names no open file.
+    pub(crate) handle: u64,
+    pub(crate) change: csv_proto::SetAttr,
+}
+
+impl SetAttrIn {
+    /// From the bytes after the header.
+    pub(crate) fn parse(bytes: &[u8]) -> Option<SetAttrIn> {
+        // The `FATTR_*` bits.
+        let valid = u32_at(bytes, 0)?;
+        let [mode, uid, gid, size, atime, mtime, handle, atime_now, mtime_now] =
+            std::array::from_fn(|bit| valid >> bit & 1 != 0);
+        let time =
+            |s, ns| Some(csv_proto::Time { s: u64_at(bytes, s)?.cast_signed(), ns: u32_at(bytes, ns)? });
+        let change = csv_proto::SetAttr {
+            mode: mode.then_some(u32_at(bytes, 68)?),
+            uid: uid.then_some(u32_at(bytes, 76)?),
+            gid: gid.then_some(u32_at(bytes, 80)?),
+            size: size.then_some(u64_at(bytes, 16)?),
+            atime: (atime && !atime_now).then_some(time(32, 56)?),
+            mtime: (mtime && !mtime_now).then_some(time(40, 60)?),
+            atime_now,
+            mtime_now,
+            ..Default::default()
+        };
+        Some(SetAttrIn { handle: if handle { u64_at(bytes, 8)? } else { 0 }, change })
+    }
 }
 
 /// `fuse_lseek_in`.
@@ -519,16 +556,27 @@ pub(crate) fn attr_out(of: &AttrOut, keep: Duration) -> Vec<u8> {
     out
 }
 
-/// `fuse_open_out` for a file that was opened with these flags.
-///
-/// Asynchronous reads with `O_DIRECT` (libaio, io_uring) end at the size that the kernel knows. It asks for
-/// the size that the file has now only where FOPEN_DIRECT_IO is not set; `O_DIRECT` keeps such a reader from
-/// using cached pages. Writers would take turns without that flag, however, and they know the size by their
-/// own writes.
-pub(crate) fn open_out(handle: u64, open_flags: u32) -> [u8; 16] {
-    let open_flags = open_flags.cast_signed();
-    let reads_directly = open_flags & libc::O_DIRECT != 0 && open_flags & libc::O_ACCMODE == libc::O_RDONLY;
-    let flags = if reads_directly { 0 } else { OPEN_FLAGS };
+/// How the kernel treats an open file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Caching {
+    /// Every read and write reaches csvfs. Writes run in parallel, and layouts order them.
+    Direct,
+    /// For a reader with `O_DIRECT`, whose asynchronous reads end at the size that the kernel knows. The kernel validates that first.
+    SizeChecked,
+    /// Reads use the page cache, and the open keeps it.
+    Cached,
+}
+
+/// `fuse_open_out`.
+pub(crate) fn open_out(handle: u64, caching: Caching) -> [u8; 16] {
+    const DIRECT_IO: u32 = 1;
+    const KEEP_CACHE: u32 = 1 << 1;
+    const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
+    let flags = match caching {
+        Caching::Direct => DIRECT_IO | PARALLEL_DIRECT_WRITES,
+        Caching::SizeChecked => 0,
+        Caching::Cached => KEEP_CACHE,
+    };
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&handle.to_ne_bytes());
     bytes[8..12].copy_from_slice(&flags.to_ne_bytes());
@@ -543,7 +591,11 @@ mod tests {
     fn replies_have_the_sizes_of_the_kernel() {
         let of = AttrOut { ino: 7, generation: 3, attr: csv_proto::Attr::default() };
         assert_eq!(
-            (entry_out(&of, Duration::ZERO).len(), attr_out(&of, Duration::ZERO).len(), open_out(9, 0).len()),
+            (
+                entry_out(&of, Duration::ZERO).len(),
+                attr_out(&of, Duration::ZERO).len(),
+                open_out(9, Caching::Direct).len()
+            ),
             (128, 104, 16)
         );
     }

@@ -14,12 +14,13 @@ use csv_lun::sys;
 use csv_types::mount_point::MountPoint;
 use csv_types::{ByteRange, FileId};
 use parking_lot::Mutex;
-use rustix::fs::{OFlags, fdatasync, fstat};
+use rustix::fs::{AtFlags, OFlags, StatxFlags, fdatasync, fstat, statx};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socketpair};
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 /// First argument of such a process; the mount point follows.
 pub(crate) const ARGUMENT: &str = "--aside";
@@ -27,8 +28,13 @@ pub(crate) const ARGUMENT: &str = "--aside";
 /// (fs/fuse/inode.c in Linux).
 const HANDLE_TYPE: i32 = 0x81;
 const LOOK_BYTES: usize = 16;
-/// A look, and one more byte.
-const DRAIN_BYTES: usize = 17;
+/// A look, and one of the next three bytes.
+const JOB_BYTES: usize = 17;
+const DRAIN: u8 = 0;
+const REFRESH_SIZE: u8 = 1;
+const REFRESH_PAGES: u8 = 2;
+/// The kernel discards every size while a local truncation runs, which may wait for the coordinator.
+const SIZE_LIMIT: Duration = Duration::from_secs(120);
 const MESSAGE_BYTES_MAX: usize = 512;
 
 /// See the module.
@@ -58,8 +64,8 @@ impl Aside {
 
     /// Makes the kernel drop what it caches of a file for mmap(2), after writing back what is dirty; waits
     /// for that.
-    pub(super) fn drop_pages(&self, nodeid: u64, range: ByteRange) {
-        self.ask(&abi::inval_inode(nodeid, range));
+    pub(super) fn drop_pages(&self, nodeid: u64, range: ByteRange) -> Option<bool> {
+        self.ask(&abi::inval_inode(nodeid, range))
     }
 
     /// Makes the kernel drop a name, for which it takes the directory's lock.
@@ -75,7 +81,14 @@ impl Aside {
     /// Makes the kernel write back and drop all pages of a file. Unlike [`Aside::drop_pages`], it also waits for writeback that
     /// was already in flight, which Linux 6.12 does only in a sync.
     pub(super) fn drain(&self, nodeid: u64, file: FileId) -> Option<bool> {
-        self.ask(&[&name(nodeid, file)[..], &[0]].concat())
+        self.ask(&[&name(nodeid, file)[..], &[DRAIN]].concat())
+    }
+
+    /// Makes the kernel drop a file's attributes, and its pages if `drops_pages`, and fetch its size.
+    pub(super) fn refresh(&self, nodeid: u64, file: FileId, drops_pages: bool) -> Option<bool> {
+        self.ask(
+            &[&name(nodeid, file)[..], &[if drops_pages { REFRESH_PAGES } else { REFRESH_SIZE }]].concat(),
+        )
     }
 
     /// Whether the request succeeded, or `None` if the process is gone.
@@ -118,11 +131,40 @@ pub(crate) fn run(original: &Path) -> Result<()> {
                 open(&mount_point.path(), &message, OFlags::PATH).is_ok_and(|file| fstat(file).is_ok())
             }
             // The open drops the pages. A failed sync has waited all the same, and the application's own sync reports the error.
-            DRAIN_BYTES => open(&mount_point.path(), &message, OFlags::RDONLY).map(fdatasync).is_ok(),
+            JOB_BYTES if message[LOOK_BYTES] == DRAIN => {
+                open(&mount_point.path(), &message, OFlags::RDONLY).map(fdatasync).is_ok()
+            }
+            JOB_BYTES => {
+                let nodeid = u64::from_ne_bytes(message[..8].try_into()?);
+                let is_dropped = match message[LOOK_BYTES] {
+                    REFRESH_PAGES => rustix::io::write(&device, &abi::inval_inode(nodeid, ByteRange::ALL)),
+                    _ => rustix::io::write(&device, &abi::inval_attr(nodeid)),
+                };
+                // A file that has been removed, or whose volume has been unmounted, may no longer open.
+                is_dropped.is_ok()
+                    && open(&mount_point.path(), &message, OFlags::PATH)
+                        .map_or(true, |file| fetch_size(&file) == Ok(true))
+            }
             _ => rustix::io::write(&device, &message[..len]).is_ok(),
         };
         send(&socket, &[is_done.into()], SendFlags::NOSIGNAL)?;
     }
+}
+
+/// Asks for the file's size until the kernel has taken it. It discards a reply that another one has overtaken.
+fn fetch_size(file: &OwnedFd) -> rustix::io::Result<bool> {
+    let size = |how| statx(file, c"", AtFlags::EMPTY_PATH | how, StatxFlags::SIZE).map(|stat| stat.stx_size);
+    let (before, mut first) = (size(AtFlags::STATX_DONT_SYNC)?, None);
+    let began = Instant::now();
+    while began.elapsed() < SIZE_LIMIT {
+        let (replied, taken) = (size(AtFlags::STATX_FORCE_SYNC)?, size(AtFlags::STATX_DONT_SYNC)?);
+        let first = *first.get_or_insert(replied);
+        if taken == replied || before < first && first <= taken {
+            return Ok(true);
+        }
+        std::thread::sleep(began.elapsed() / 8);
+    }
+    Ok(false)
 }
 
 fn open(mount_point: &Path, message: &[u8], flags: OFlags) -> Result<OwnedFd> {

@@ -54,6 +54,8 @@ pub(crate) struct Device {
     unanswered: AtomicI64,
     /// No more requests are taken.
     paused: AtomicBool,
+    /// The kernel validates attributes before each cached read. A connection that an earlier release has begun does not.
+    pub(super) validates_reads: AtomicBool,
     /// Is told which requests are answered.
     client: OnceLock<Arc<VolumeClient>>,
 }
@@ -95,6 +97,7 @@ impl Device {
             goes_on: true,
             unanswered: AtomicI64::new(0),
             paused: AtomicBool::new(false),
+            validates_reads: AtomicBool::new(false),
             client: OnceLock::new(),
         })
     }
@@ -149,6 +152,7 @@ impl Device {
             goes_on: false,
             unanswered: AtomicI64::new(0),
             paused: AtomicBool::new(false),
+            validates_reads: AtomicBool::new(false),
             client: OnceLock::new(),
         })
     }

@@ -27,6 +27,13 @@ impl Ends {
             return false;
         }
         let (client, device) = (&self.slow.client, &self.slow.device);
+        // The kernel knows nothing of a write for another node.
+        if let Holds::Layout { inode, .. } = &hot.holds
+            && hot.write
+            && hot.for_other.is_some()
+        {
+            client.cached_pages.lease_broken(inode);
+        }
         match hot.holds {
             // Writes for other nodes never extend the file, so they cannot be void.
             Holds::Layout { inode, token } if hot.write && hot.for_other.is_none() => {

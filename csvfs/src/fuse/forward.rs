@@ -52,8 +52,16 @@ impl Forwarder {
     pub(super) fn initialize(&self, request: Vec<u8>) -> Result<()> {
         let reply = Session::negotiate(self.fs.clone(), self.init.get_or_init(|| request))
             .context("FUSE handshake failed")?;
+        self.device
+            .validates_reads
+            .store(handshake::validates_reads(&reply), std::sync::atomic::Ordering::Release);
         match handshake::answered(&self.device.restart_file, &reply, self.device.goes_on()) {
-            Ok(true) => self.device.send_raw(&reply),
+            Ok(true) => {
+                self.device.send_raw(&reply);
+                if let Err(error) = super::readahead::raise(&self.client.mount_point.path()) {
+                    tracing::info!(%error, "cannot raise the readahead, so large cached reads are slower");
+                }
+            }
             Ok(false) => {}
             Err(why) => {
                 let text = format!("applications lose access to their open files: {why:#}");

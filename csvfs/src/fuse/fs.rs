@@ -4,10 +4,11 @@
 //! The kernel keeps nothing of these answers. Handlers run in fuser's threads and may block; their number
 //! bounds how many metadata operations wait at once, and none of them is needed for direct I/O.
 
-use super::hidden::{Hidden, HiddenAttr};
+use super::hidden::Hidden;
 use super::zero_range::zeros_for;
 use crate::client::VolumeClient;
 use crate::client::cache::attrs::{attr_of, with_own_writes};
+use crate::client::cache::delegations::Offer;
 use crate::client::cache::meta::InDir;
 use crate::client::channel::{Caller, check};
 use crate::client::data::WriteAt;
@@ -17,9 +18,9 @@ use crate::client::inode::{Inode, ROOT};
 use csv_proto as proto;
 use csv_types::{ByteRange, FileId};
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno as FuseErrno, FileAttr, FileHandle, FileType,
-    Filesystem, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, Owner, RenameFlags, ReplyAttr,
-    ReplyData, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
+    AccessFlags, CopyFileRangeFlags, Errno as FuseErrno, FileAttr, FileHandle, FileType, Filesystem,
+    Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, Owner, RenameFlags, ReplyData, ReplyEmpty,
+    ReplyEntry, ReplyIoctl, ReplyLseek, ReplyStatfs, ReplyWrite, Request,
 };
 use parking_lot::Mutex;
 use proto::call::Op;
@@ -48,7 +49,6 @@ const NO_ID: u32 = u32::MAX;
 #[derive(Debug, Clone)]
 pub(crate) struct CsvFs {
     client: Arc<VolumeClient>,
-    hidden: Arc<Hidden>,
     last_space: Arc<Mutex<BTreeMap<u64, proto::StatFsReply>>>,
 }
 
@@ -66,6 +66,7 @@ fn caller(request: &Request, umask: u32) -> Caller {
         pid: request.pid(),
         umask,
         bound: false,
+        tenure: 0,
         handle: 0,
     }
 }
@@ -87,8 +88,8 @@ macro_rules! answer {
 }
 
 impl CsvFs {
-    pub(crate) fn new(client: Arc<VolumeClient>, hidden: Arc<Hidden>) -> CsvFs {
-        CsvFs { client, hidden, last_space: Arc::default() }
+    pub(crate) fn new(client: Arc<VolumeClient>) -> CsvFs {
+        CsvFs { client, last_space: Arc::default() }
     }
 
     fn inode(&self, ino: INodeNo) -> Res<Arc<Inode>> {
@@ -175,18 +176,6 @@ fn system_time(time: Option<proto::Time>) -> SystemTime {
     }
 }
 
-fn proto_time(time: SystemTime) -> proto::Time {
-    match time.duration_since(UNIX_EPOCH) {
-        Ok(after) => proto::Time { s: after.as_secs().cast_signed(), ns: after.subsec_nanos() },
-        Err(before) => {
-            let before = before.duration();
-            let up = u64::from(before.subsec_nanos() > 0);
-            let ns = if up == 1 { 1_000_000_000 - before.subsec_nanos() } else { 0 };
-            proto::Time { s: -(before.as_secs() + up).cast_signed(), ns }
-        }
-    }
-}
-
 fn kind_of(mode: u32) -> FileType {
     match mode & S_IFMT {
         0o040_000 => FileType::Directory,
@@ -219,26 +208,6 @@ fn file_attr(attr: &proto::Attr) -> FileAttr {
     }
 }
 
-fn hidden_attr(hidden: HiddenAttr) -> FileAttr {
-    FileAttr {
-        ino: INodeNo(hidden.nodeid),
-        size: hidden.size,
-        blocks: hidden.size / 512,
-        atime: UNIX_EPOCH,
-        mtime: UNIX_EPOCH,
-        ctime: UNIX_EPOCH,
-        crtime: UNIX_EPOCH,
-        kind: if hidden.directory { FileType::Directory } else { FileType::RegularFile },
-        perm: if hidden.directory { 0o700 } else { 0o600 },
-        nlink: 1,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
-        blksize: 4096,
-        flags: 0,
-    }
-}
-
 /// Chooses the features and limits of the connection. `agreed`: the flags that the kernel already has, if any.
 fn configure(config: &mut KernelConfig, agreed: Option<u32>) {
     let wanted = InitFlags::FUSE_POSIX_LOCKS
@@ -252,7 +221,8 @@ fn configure(config: &mut KernelConfig, agreed: Option<u32>) {
         | InitFlags::FUSE_NO_OPENDIR_SUPPORT
         | InitFlags::FUSE_SETXATTR_EXT;
     // A connection that an earlier release has begun goes on without these.
-    let newer = InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO;
+    let newer =
+        InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO | InitFlags::FUSE_AUTO_INVAL_DATA;
     let agreed = agreed.map(|flags| InitFlags::from_bits_retain(flags.into()));
     let wanted = wanted | newer & agreed.unwrap_or(newer);
     if let Err(missing) = config.add_capabilities(wanted & config.capabilities()) {
@@ -269,50 +239,6 @@ impl Filesystem for CsvFs {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         configure(config, super::handshake::agreed(&self.client.restart_file));
         Ok(())
-    }
-
-    fn setattr(
-        &self,
-        request: &Request,
-        ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
-        fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
-        _kill_suid_gid: bool,
-        reply: ReplyAttr,
-    ) {
-        if Hidden::owns(ino.0) {
-            // smbd sets times and sizes as it pleases; a hidden file has neither.
-            answer!(reply, self.hidden.attr(ino.0).map(hidden_attr), attr => reply.attr(&TTL, &attr));
-            return;
-        }
-        let fixed = |time: Option<TimeOrNow>| match time {
-            Some(TimeOrNow::SpecificTime(time)) => Some(proto_time(time)),
-            Some(TimeOrNow::Now) | None => None,
-        };
-        let change = proto::SetAttr {
-            file: None,
-            mode,
-            uid,
-            gid,
-            size,
-            atime: fixed(atime),
-            atime_now: matches!(atime, Some(TimeOrNow::Now)),
-            mtime: fixed(mtime),
-            mtime_now: matches!(mtime, Some(TimeOrNow::Now)),
-            kill_suidgid: (size.is_some() || uid.is_some() || gid.is_some()) && loses_set_id(request),
-            kill_sgid: false,
-        };
-        answer!(reply, self.change_attr(request, ino, fh, change), attr => reply.attr(&TTL, &attr));
     }
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
@@ -402,7 +328,8 @@ impl Filesystem for CsvFs {
             // A rename whose reply is lost with its coordinator is recognised by the file that it moved.
             let expect = self.named(request, from)?;
             let op = proto::Rename { parent, name, new_parent, new_name, flags, expect };
-            let outcome = self.call(request, Op::Rename(op));
+            let (asked, _removing) = (self.client.meta.ask(), self.client.files.leased.begin_removal());
+            let outcome = self.client.chan.call(caller(request, 0), Op::Rename(op));
             let moves: &[_] = match outcome {
                 Ok(_) if flags & libc::RENAME_EXCHANGE != 0 => &[[from, to], [to, from]],
                 Ok(_) => &[[from, to]],
@@ -412,7 +339,11 @@ impl Filesystem for CsvFs {
                 let moved = self.client.meta.meant(from.dir, from.name);
                 self.note_name(moved.and_then(|file| self.client.inodes.by_file(file)), *to);
             }
-            self.client.meta.renamed([from, to], moves);
+            self.client.meta.renamed(
+                [from, to],
+                moves,
+                outcome.as_ref().ok().filter(|reply| reply.lease).map(|reply| (asked, reply)),
+            );
             outcome
         });
         answer!(reply, outcome, _ => reply.ok());
@@ -577,6 +508,9 @@ impl Filesystem for CsvFs {
         let outcome = self.inode(ino_in).and_then(|from| {
             let to = self.inode(ino_out)?;
             let who = self.writer(request, Some(fh_out), &to)?;
+            if let Some(copied) = self.gather_copy(who, (&from, offset_in), (&to, offset_out), len)? {
+                return Ok(copied);
+            }
             self.client.syncer.commit(who, &from)?;
             let op = proto::CopyRange {
                 src: Some(from.file.into()),
@@ -598,6 +532,8 @@ impl Filesystem for CsvFs {
 
 /// Bytes that one copy_file_range call requests at most. The coordinator limits the work per call.
 const COPY_BYTES_MAX: u64 = 2047 << 20;
+/// Sharing the blocks of a smaller file saves less than its commits cost.
+const GATHERED_COPY_BYTES_MAX: u64 = 64 << 10;
 
 impl CsvFs {
     fn in_dir<'a>(&self, parent: INodeNo, name: &'a OsStr) -> Res<InDir<'a>> {
@@ -670,27 +606,25 @@ impl CsvFs {
         if self.client.files.lost.bars_write(who, inode.file) { Err(Errno::IO) } else { Ok(who) }
     }
 
-    fn change_attr(
+    /// Copies a small file into the appends that are gathered for the target. `None`: the coordinator must copy it.
+    fn gather_copy(
         &self,
-        request: &Request,
-        ino: INodeNo,
-        fh: Option<FileHandle>,
-        change: proto::SetAttr,
-    ) -> Res<FileAttr> {
-        let inode = self.inode(ino)?;
-        let who = if change.size.is_some() { self.writer(request, fh, &inode)? } else { caller(request, 0) };
-        // Times set now must not be overtaken by the time of an earlier write.
-        self.client.syncer.commit(who, &inode)?;
-        if change.kill_suidgid {
-            self.kill_set_id(request, &inode)?;
+        who: Caller,
+        (from, offset): (&Arc<Inode>, u64),
+        (to, offset_out): (&Inode, u64),
+        len: u64,
+    ) -> Res<Option<u32>> {
+        let is_small =
+            self.client.attrs.known_attr(from).is_some_and(|attr| attr.size <= GATHERED_COPY_BYTES_MAX);
+        if !is_small || !to.is_delegated.load(Ordering::Acquire) {
+            return Ok(None);
         }
-        if change.mtime.is_some() || change.mtime_now {
-            inode.io.lock().direct_write_time = None;
-        }
-        let op = Op::Setattr(proto::SetAttr { file: Some(inode.file.into()), ..change });
-        let attr = self.call_attr(who, op);
-        self.client.meta.changed(inode.file);
-        Ok(file_attr(&self.client.attrs.note(&inode, &attr?)))
+        let len = usize::try_from(len.min(GATHERED_COPY_BYTES_MAX)).map_err(|_| Errno::INVAL)?;
+        let data = self.client.reader.read(who, from, offset, len)?;
+        let is_taken = data.is_empty()
+            || self.client.delegations.append(to.file, (who.handle, who.request), Some(offset_out), &data)
+                == Offer::Taken(());
+        Ok(u32::try_from(data.len()).ok().filter(|_| is_taken))
     }
 
     fn generation(&self, attr: &FileAttr) -> Generation {
@@ -739,14 +673,11 @@ mod tests {
 
     #[test]
     fn times_before_the_epoch_survive() {
-        for time in [
-            UNIX_EPOCH,
-            UNIX_EPOCH + Duration::new(5, 7),
-            UNIX_EPOCH - Duration::new(5, 7),
-            UNIX_EPOCH - Duration::new(5, 0),
-        ] {
-            assert_eq!(system_time(Some(proto_time(time))), time);
-        }
+        let time = |s, ns| system_time(Some(proto::Time { s, ns }));
+        assert_eq!(
+            [time(5, 7), time(-6, 999_999_993)],
+            [UNIX_EPOCH + Duration::new(5, 7), UNIX_EPOCH - Duration::new(5, 7)]
+        );
     }
 
     #[test]

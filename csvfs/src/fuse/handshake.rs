@@ -46,6 +46,14 @@ pub(super) fn agreed(restart_file: &RestartFile) -> Option<u32> {
     Some(u32::from_ne_bytes([word[4], word[5], word[6], word[7]]))
 }
 
+/// Whether this reply to `FUSE_INIT` has `FUSE_AUTO_INVAL_DATA`.
+pub(super) fn validates_reads(reply: &[u8]) -> bool {
+    let flags = reply.get(abi::OUT_HEADER_BYTES + 12..).and_then(<[u8]>::first_chunk);
+    flags.is_some_and(|flags| {
+        u64::from(u32::from_ne_bytes(*flags)) & fuser::InitFlags::FUSE_AUTO_INVAL_DATA.bits() != 0
+    })
+}
+
 /// Every request is answered, and no more are taken.
 pub(super) fn is_quiet(restart_file: &RestartFile) {
     restart_file.put(QUIET, value([1]));

@@ -51,7 +51,8 @@ const WIRE_BYTES: u64 = 1 << 50;
 
 /// What is done for another node is not carried over to the next coordinator: that node repeats it there, and nothing of it
 /// may happen here afterwards.
-const FOR_OTHER: Caller = Caller { request: 0, uid: 0, gid: 0, pid: 0, umask: 0, bound: true, handle: 0 };
+const FOR_OTHER: Caller =
+    Caller { request: 0, uid: 0, gid: 0, pid: 0, umask: 0, bound: true, tenure: 0, handle: 0 };
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Entry {
@@ -262,6 +263,10 @@ impl Hidden {
                 let smb = owner.coordinator.smb_begin(&right)?;
                 // Looked up each time: the number may have been given to another file.
                 let inode = owner.client.inodes.by_file(file).ok_or(Errno::STALE)?;
+                // This node has gathered appends before it became the coordinator. A call waits for them.
+                if inode.has_gathered.load(std::sync::atomic::Ordering::Acquire) {
+                    return Err(Errno::STALE);
+                }
                 Ok(Target::File(inode, OwnerRef { _smb: smb, _owner: owner }))
             }
         }
@@ -322,7 +327,9 @@ impl Hidden {
             Target::Blocks(right) => self.owner()?.write_block(&right, offset, data),
             Target::File(inode, _owner) => {
                 let write = WriteAt { offset, data, append: false, kill_setid: false, for_other: true };
-                self.client.writer.write(FOR_OTHER, &inode, write)
+                let written = self.client.writer.write(FOR_OTHER, &inode, write);
+                self.client.cached_pages.lease_broken(&inode);
+                written
             }
             Target::Wire(_) => Err(Errno::INVAL),
         }

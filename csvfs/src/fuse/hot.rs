@@ -102,6 +102,7 @@ pub(super) fn caller(header: &InHeader) -> Caller {
         pid: header.pid,
         umask: 0,
         bound: false,
+        tenure: 0,
         handle: 0,
     }
 }

@@ -1,5 +1,5 @@
-//! The metadata requests that programs make most, started by the request loop itself: LOOKUP, GETATTR, OPEN, CREATE, FLUSH, FSYNC,
-//! RELEASE, UNLINK, and those for reading directories and extended attributes.
+//! The metadata requests that programs make most, started by the request loop itself: LOOKUP, GETATTR, FSYNC, UNLINK, those for
+//! reading directories and extended attributes, and those of [`super::opens`] and [`super::setattr`].
 //!
 //! What is known under a lease is answered at once. Everything else becomes a call whose end answers the kernel in the
 //! thread that received the reply: so a request costs the switches that the network needs, and none between threads
@@ -9,39 +9,32 @@
 //! Nothing here blocks, because the request loop carries the data path too. What has to wait goes to a pool: requests for
 //! which there is no place among the calls, files of smbd's hidden directory, closing a file that has something to
 //! commit or POSIX locks to release.
-//!
-//! flock and OFD locks end with the last descriptor of their open file. close(2) does not wait for the RELEASE that tells of that,
-//! but the kernel has queued it by then. So the unlock is sent right here, before any later request is looked at: whoever
-//! asks for the lock after the close, on this node, comes second. Another node is asked whether it has taken all requests
-//! before it stands in somebody's way (`CommitQuery.after_closes`).
 
-use super::abi::{self, AttrOut, CloseIn, CreateIn, FsyncIn, GetXattrIn, InHeader, IoIn, OpenIn, SetXattrIn};
+use super::abi::{self, AttrOut, FsyncIn, GetXattrIn, InHeader, IoIn, SetXattrIn};
 use super::device::Device;
+use super::gate::Gate;
 use super::hidden::{self, Hidden, HiddenAttr};
-use super::locks;
 use super::moved_dirs::MovedDirs;
 use super::waiting::Waiting;
 use crate::client::VolumeClient;
 use crate::client::cache::attrs::{Attributes, attr_of, knows_better, with_own_writes};
 use crate::client::cache::kernel_names::{KEEP, KEPT_MAX};
 use crate::client::cache::meta::{InDir, InKernel, Known};
-use crate::client::channel::{Caller, NotStarted, OnDone, check, guest_disks};
+use crate::client::channel::{Caller, NotStarted, OnDone, check};
+use crate::client::inode::page_cache::is_buffered_reader;
 use crate::client::inode::told::Asked;
 use crate::client::inode::{Inode, ROOT};
-use crate::client::open::OpenHandle;
-use crate::programs;
 use csv_proto as proto;
 use csv_sys::pool::Pool;
-use csv_types::{ByteRange, FileId};
+use csv_types::FileId;
 use proto::call::Op;
 use proto::reply::Body;
 use rustix::io::Errno;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The kernel is to ask again the next time.
-const NOT_KEPT: Duration = Duration::ZERO;
+pub(super) const NOT_KEPT: Duration = Duration::ZERO;
 /// Bytes of directory entries asked for at once.
 const READDIR_BYTES: u32 = 64 << 10;
 /// The first page comes without attributes, so `ls -l` asks for each of its files.
@@ -50,20 +43,20 @@ const FIRST_PAGE_BYTES: u32 = 4096;
 const ENTRIES_MAX: usize = 256;
 /// A file's label, which the kernel asks for only where SELinux is off.
 const SELINUX_LABEL: &[u8] = b"security.selinux";
-const O_TRUNC: u32 = libc::O_TRUNC.cast_unsigned();
 
 /// See the module.
 #[derive(Debug, Clone)]
 pub(crate) struct Meta {
-    device: Arc<Device>,
-    client: Arc<VolumeClient>,
-    hidden: Arc<Hidden>,
-    pool: Pool,
-    hidden_pool: Pool,
+    pub(super) device: Arc<Device>,
+    pub(super) client: Arc<VolumeClient>,
+    pub(super) hidden: Arc<Hidden>,
+    pub(super) pool: Pool,
+    pub(super) hidden_pool: Pool,
     /// For what waits for the LUN, which may stand still; metadata goes on meanwhile.
-    sync_pool: Pool,
+    pub(super) sync_pool: Pool,
     waiting: Arc<Waiting>,
     moved_dirs: Arc<MovedDirs>,
+    pub(super) gate: Gate,
 }
 
 impl Meta {
@@ -74,10 +67,11 @@ impl Meta {
         pool: Pool,
         hidden_pool: Pool,
         waiting: Arc<Waiting>,
+        gate: Gate,
     ) -> Meta {
         let moved_dirs = MovedDirs::new(client.mount_point.clone(), device.clone());
         let sync_pool = Pool::new("csvfs-sync", 1024);
-        Meta { device, client, hidden, pool, hidden_pool, sync_pool, waiting, moved_dirs }
+        Meta { device, client, hidden, pool, hidden_pool, sync_pool, waiting, moved_dirs, gate }
     }
 
     /// Is this one of the requests that [`Meta::take`] takes?
@@ -86,6 +80,7 @@ impl Meta {
             opcode,
             abi::LOOKUP
                 | abi::GETATTR
+                | abi::SETATTR
                 | abi::OPEN
                 | abi::CREATE
                 | abi::FLUSH
@@ -112,6 +107,7 @@ impl Meta {
         let done = match header.opcode {
             abi::LOOKUP => self.lookup(header, body),
             abi::GETATTR => self.getattr(header, body),
+            abi::SETATTR => self.setattr(header, body),
             abi::OPEN => self.open(header, body),
             abi::CREATE => self.create(header, body),
             abi::FLUSH => self.flush(header, body),
@@ -130,7 +126,7 @@ impl Meta {
     }
 
     /// Starts a call; `then` makes the reply to the kernel out of what comes of it.
-    fn call(
+    pub(super) fn call(
         &self,
         caller: Caller,
         op: Op,
@@ -147,7 +143,7 @@ impl Meta {
         );
     }
 
-    fn start(&self, caller: Caller, op: Op, done: OnDone) {
+    pub(super) fn start(&self, caller: Caller, op: Op, done: OnDone) {
         if let Err(refused) = self.client.chan.start(caller, op, done) {
             let NotStarted { op, done } = *refused;
             let client = self.client.clone();
@@ -155,7 +151,7 @@ impl Meta {
         }
     }
 
-    fn reply(&self, unique: u64, reply: Result<Vec<u8>, Errno>) {
+    pub(super) fn reply(&self, unique: u64, reply: Result<Vec<u8>, Errno>) {
         match reply {
             Ok(bytes) => self.device.reply(unique, &bytes),
             Err(errno) => self.device.error(unique, errno),
@@ -163,7 +159,7 @@ impl Meta {
     }
 
     /// For what may block.
-    fn in_pool(
+    pub(super) fn in_pool(
         &self,
         pool: &Pool,
         unique: u64,
@@ -176,7 +172,7 @@ impl Meta {
         });
     }
 
-    fn inode(&self, nodeid: u64) -> Result<Arc<Inode>, Errno> {
+    pub(super) fn inode(&self, nodeid: u64) -> Result<Arc<Inode>, Errno> {
         if Hidden::owns(nodeid) {
             return Err(Errno::PERM);
         }
@@ -184,7 +180,11 @@ impl Meta {
     }
 
     /// A directory and a name in it.
-    fn place<'a>(&self, header: &InHeader, name: Option<&'a [u8]>) -> Result<(FileId, &'a [u8]), Errno> {
+    pub(super) fn place<'a>(
+        &self,
+        header: &InHeader,
+        name: Option<&'a [u8]>,
+    ) -> Result<(FileId, &'a [u8]), Errno> {
         let name = name.ok_or(Errno::INVAL)?;
         if name.len() > proto::NAME_BYTES_MAX {
             return Err(Errno::NAMETOOLONG);
@@ -193,7 +193,7 @@ impl Meta {
     }
 
     /// What the kernel is told of a file.
-    fn shown(&self, inode: &Inode, attr: &proto::Attr) -> AttrOut {
+    pub(super) fn shown(&self, inode: &Inode, attr: &proto::Attr) -> AttrOut {
         let FileId { ino, generation } = inode.file;
         AttrOut { ino, generation, attr: self.client.attrs.note(inode, attr) }
     }
@@ -376,7 +376,7 @@ impl Meta {
         out
     }
 
-    fn getattr(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
+    pub(super) fn getattr(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
         let nodeid = header.nodeid;
         if Hidden::owns(nodeid) {
             self.in_pool(&self.hidden_pool, header.unique, move |meta| {
@@ -385,12 +385,21 @@ impl Meta {
             return Ok(());
         }
         let inode = self.inode(nodeid)?;
-        if let Some(attr) = self.client.attrs.attr_for_kernel(&inode) {
-            self.device.reply(header.unique, &abi::attr_out(&self.shown(&inode, &attr), KEEP));
-            return Ok(());
-        }
-        if let Some(attr) = self.client.attrs.take_news(&inode) {
-            self.device.reply(header.unique, &abi::attr_out(&self.shown(&inode, &attr), NOT_KEPT));
+        let handle = abi::getattr_handle(body).unwrap_or(0);
+        let attrs = &self.client.attrs;
+        let kept = attrs.attr_for_kernel(&inode).map(|attr| (attr, KEEP));
+        let known = || match self.client.files.flags(handle) {
+            Some(flags) if is_buffered_reader(flags) && !attrs.trusts_pages() => None,
+            Some(flags) if flags.cast_signed() & (libc::O_ACCMODE | libc::O_DIRECT) == libc::O_DIRECT => {
+                attrs.take_news(&inode).or_else(|| attrs.for_direct_reader(&inode))
+            }
+            // A regular file's attributes are not kept while it may have stale pages.
+            _ => attrs.take_news(&inode).or_else(|| {
+                attrs.known_attr(&inode).filter(|attr| attr.mode & libc::S_IFMT == libc::S_IFREG)
+            }),
+        };
+        if let Some((attr, keep)) = kept.or_else(|| known().map(|attr| (attr, NOT_KEPT))) {
+            self.reply_attr(Caller { handle, ..caller(header, 0) }, &inode, &attr, keep);
             return Ok(());
         }
         if self.hold_back(*header, &inode) {
@@ -409,16 +418,24 @@ impl Meta {
         let done = move |outcome: Result<proto::Reply, Errno>| {
             let attr = outcome.and_then(|reply| meta.client.attrs.got_attr(&inode, asked, &reply));
             // News is not granted. If it were taken back on its way, the kernel would discard it and go on with what it had before.
-            if attr.is_err() || !meta.hold_back(header, &inode) {
-                meta.reply(
-                    header.unique,
-                    attr.map(|attr| abi::attr_out(&meta.shown(&inode, &attr), NOT_KEPT)),
-                );
+            match attr {
+                Ok(_) if meta.hold_back(header, &inode) => {}
+                Ok(attr) => meta.reply_attr(Caller { handle, ..caller(&header, 0) }, &inode, &attr, NOT_KEPT),
+                Err(errno) => meta.device.error(header.unique, errno),
             }
         };
-        let handle = abi::getattr_handle(body).unwrap_or(0);
         self.start(Caller { handle, ..caller(&header, 0) }, op, Box::new(done));
         Ok(())
+    }
+
+    /// Answers a GETATTR. With the handle of a buffered reader, the kernel is about to read from its pages.
+    fn reply_attr(&self, who: Caller, inode: &Arc<Inode>, attr: &proto::Attr, keep: Duration) {
+        let out = abi::attr_out(&self.shown(inode, attr), keep);
+        if !self.caches() || !self.client.files.flags(who.handle).is_some_and(is_buffered_reader) {
+            return self.device.reply(who.request, &out);
+        }
+        let meta = self.clone();
+        self.gate.before_read(inode, move |passed| meta.reply(who.request, passed.map(|()| out)));
     }
 
     /// Takes a GETATTR again later if it is about a directory in which the kernel may have wrong names: it asks this before it
@@ -433,95 +450,15 @@ impl Meta {
         true
     }
 
-    fn open(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
-        if Hidden::owns(header.nodeid) {
-            self.device.reply(header.unique, &abi::open_out(0, 0));
-            return Ok(());
-        }
-        let inode = self.inode(header.nodeid)?;
-        let OpenIn { flags, kill_suidgid } = OpenIn::parse(body).ok_or(Errno::INVAL)?;
-        let who = caller(header, 0);
-        if flags & O_TRUNC != 0 && self.client.files.lost.bars_write(who, inode.file) {
-            return Err(Errno::IO);
-        }
-        if kill_suidgid && inode.setid.load(Ordering::Relaxed) {
-            let (meta, request) = (self.clone(), OpenIn { flags, kill_suidgid });
-            self.pool.run(move || match meta.client.writer.kill_setid(who, &inode) {
-                Ok(()) => meta.start_open(who, inode, request),
-                Err(errno) => meta.device.error(who.request, errno),
-            });
-        } else {
-            self.start_open(who, inode, OpenIn { flags, kill_suidgid });
-        }
-        Ok(())
-    }
-
-    fn start_open(&self, who: Caller, inode: Arc<Inode>, OpenIn { flags, kill_suidgid }: OpenIn) {
-        self.client.meta.opens(inode.nodeid);
-        let handle = self.client.files.new_handle(who.request);
-        let guest_disk = guest_disks::is_candidate(flags) && programs::opens_guest_disks(who.pid);
-        let file = Some(inode.file.into());
-        let op = proto::Open { file, flags, handle, kill_suidgid, guest_disk, ..proto::Open::default() };
-        self.call(who, Op::Open(op), move |meta, outcome| {
-            let outcome = outcome.and_then(check);
-            // After ESTALE the kernel looks the name up again, and must not be given the same file.
-            if flags & O_TRUNC != 0 || matches!(outcome, Err(Errno::STALE)) {
-                meta.client.meta.changed(inode.file);
-            }
-            if let Some(Body::Attr(attr)) = outcome?.body {
-                meta.client.attrs.note(&inode, &attr);
-            }
-            meta.opened(&inode, handle, flags, who.pid);
-            meta.client.chan.guests.update(handle, |candidate| candidate.is_guest = guest_disk);
-            Ok(abi::open_out(handle, flags).to_vec())
-        });
-    }
-
-    fn opened(&self, inode: &Inode, handle: u64, flags: u32, pid: u32) {
-        if flags.cast_signed() & libc::O_ACCMODE == libc::O_RDWR {
-            inode.may_be_mapped.store(true, Ordering::Relaxed);
-        }
-        self.client.files.opened(handle, OpenHandle { file: inode.file, flags, pid });
-        let mut io = inode.io.lock();
-        io.losses.opened(handle);
-        io.unflushed_opens.made(csv_types::Epoch::default());
-    }
-
-    fn create(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
-        let (CreateIn { flags, mode, umask }, name) = CreateIn::parse(body).ok_or(Errno::INVAL)?;
-        let (dir, name) = self.place(header, abi::name(name))?;
-        let handle = self.client.files.new_handle(header.unique);
-        let name = bytes::Bytes::copy_from_slice(name);
-        let op = proto::Create { parent: Some(dir.into()), name: name.clone(), mode, flags, handle };
-        let asked = self.client.meta.ask();
-        let pid = header.pid;
-        self.call(caller(header, umask), Op::Create(op), move |meta, outcome| {
-            let reply = outcome.as_ref().ok();
-            let found = reply.and_then(|reply| attr_of(reply).ok());
-            let file = found.and_then(|attr| Some((proto::file_id(attr.file).ok()?, attr)));
-            // What is held of a file that was there before is newer than any attributes.
-            let held = file
-                .and_then(|(file, _)| meta.client.inodes.by_file(file))
-                .is_some_and(|inode| knows_better(&inode));
-            let kept = reply.filter(|_| !held);
-            meta.client.meta.named(asked, dir, &name, kept, file.as_ref().map(|(file, attr)| (*file, attr)));
-            let attr = attr_of(&outcome?)?;
-            let inode = meta.client.attrs.enter(&attr)?;
-            meta.opened(&inode, handle, flags, pid);
-            let shown = meta.shown(&inode, &with_own_writes(&inode, asked, attr));
-            Ok([&abi::entry_out(&shown, NOT_KEPT)[..], &abi::open_out(handle, flags)].concat())
-        });
-        Ok(())
-    }
-
     fn unlink(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
         let (dir, name) = self.place(header, abi::name(body))?;
         let name = bytes::Bytes::copy_from_slice(name);
         let expect = self.client.meta.meant(dir, &name).map(Into::into);
         let op = Op::Unlink(proto::Unlink { parent: Some(dir.into()), name: name.clone(), expect });
-        let asked = self.client.meta.ask();
+        let (asked, removing) = (self.client.meta.ask(), self.client.files.leased.begin_removal());
         self.call(caller(header, 0), op, move |meta, outcome| {
             meta.client.meta.named(asked, dir, &name, outcome.as_ref().ok(), None);
+            drop(removing);
             check(outcome?).map(|_| Vec::new())
         });
         Ok(())
@@ -553,7 +490,9 @@ impl Meta {
         // As NFS without labels says it. ls(1) then does not ask for each file.
         let missing = if get.name == SELINUX_LABEL { Errno::OPNOTSUPP } else { Errno::NODATA };
         // The kernel keeps ACLs, so they count as granted whatever the answer is.
-        if self.client.attrs.attr_for_kernel(&inode).is_some_and(|attr| attr.lacks_xattr(get.name)) {
+        let known =
+            self.client.attrs.attr_for_kernel(&inode).or_else(|| self.client.delegations.attr(inode.file));
+        if known.is_some_and(|attr| attr.lacks_xattr(get.name)) {
             return Err(missing);
         }
         let room = get.room;
@@ -568,7 +507,9 @@ impl Meta {
     fn listxattr(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
         let room = GetXattrIn::parse(body).ok_or(Errno::INVAL)?.room;
         let has_none = |inode: Arc<Inode>| {
-            self.client.attrs.known_attr(&inode).is_some_and(|attr| attr.xattr_bits == Some(0))
+            let known =
+                self.client.attrs.known_attr(&inode).or_else(|| self.client.delegations.attr(inode.file));
+            known.is_some_and(|attr| attr.xattr_bits == Some(0))
         };
         if Hidden::owns(header.nodeid) || has_none(self.inode(header.nodeid)?) {
             let nothing = GetXattrIn { room, name: b"" }.answer(&[]).unwrap_or_default();
@@ -607,81 +548,6 @@ impl Meta {
         });
         Ok(())
     }
-
-    /// close(2): commits, and releases the owner's POSIX locks.
-    fn flush(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
-        let CloseIn { handle, owner } = CloseIn::parse(body).ok_or(Errno::INVAL)?;
-        if Hidden::owns(header.nodeid) {
-            self.device.reply(header.unique, &[]);
-            return Ok(());
-        }
-        let inode = self.inode(header.nodeid)?;
-        self.client.files.lost.closed(inode.file, owner);
-        let who = Caller { handle, ..caller(header, 0) };
-        if !inode.locked.load(Ordering::Relaxed) && !self.client.syncer.has_to_flush(who, &inode) {
-            self.device.reply(header.unique, &[]);
-            return Ok(());
-        }
-        self.in_pool(&self.pool, header.unique, move |meta| {
-            let committed = meta.client.syncer.flush(who, &inode);
-            locks::release(&meta.client, who, &inode, owner);
-            committed.map(|()| Vec::new())
-        });
-        Ok(())
-    }
-
-    /// The last descriptor of an open file is closed. Nobody waits for the reply.
-    fn release(&self, header: &InHeader, body: &[u8]) -> Result<(), Errno> {
-        let CloseIn { handle, .. } = CloseIn::parse(body).ok_or(Errno::INVAL)?;
-        self.client.chan.guests.closed(handle);
-        self.client.files.lost.released(handle);
-        for unlock in self.client.files.locks.end_through(handle, header.pid) {
-            self.unlock(unlock, locks::RELEASE_TRIES);
-        }
-        self.close(handle);
-        self.device.reply(header.unique, &[]);
-        Ok(())
-    }
-
-    fn unlock(&self, unlock: proto::SetLock, tries: u32) {
-        let meta = self.clone();
-        let done = move |outcome: Result<proto::Reply, Errno>| match outcome.and_then(check) {
-            Ok(_) => meta.client.files.locks.unlocked(&unlock),
-            Err(Errno::SHUTDOWN) => {}
-            Err(error) => {
-                tracing::warn!(%error, file = ?unlock.file, "locks of a closed file are not released yet");
-                if tries > 1 {
-                    meta.unlock(unlock, tries - 1);
-                }
-            }
-        };
-        self.start(Caller::default(), Op::Setlk(unlock), Box::new(done));
-    }
-
-    fn close(&self, handle: u64) {
-        let Some(open) = self.client.files.closing(handle) else { return };
-        // Before the close: an orphan's last close frees it.
-        if let Some(inode) = self.client.inodes.by_file(open.file) {
-            inode.io.lock().losses.closed(handle);
-            self.client.layouts.closed(&inode);
-            if !inode.mapped.lock().is_empty() && !self.client.files.is_open_here(&inode) {
-                let (files, closed, moment) =
-                    (self.client.files.clone(), inode.clone(), inode.mapped.lock().now());
-                self.client.kernel.invalidate_then(&inode, ByteRange::ALL, move |kernel| {
-                    if !files.is_open_here(&closed) {
-                        kernel.forget_pages(&closed, moment);
-                    }
-                });
-            }
-        }
-        let op = Op::Close(proto::Close { handle, file: Some(open.file.into()) });
-        let client = self.client.clone();
-        let done = move |outcome: Result<proto::Reply, Errno>| match outcome.and_then(check) {
-            Ok(_) => client.files.close_reported(handle),
-            Err(error) => tracing::debug!(%error, "close"),
-        };
-        self.start(Caller::default(), op, Box::new(done));
-    }
 }
 
 /// The answer to a question for an extended attribute, or for their names.
@@ -690,7 +556,7 @@ fn xattr_out(room: u32, reply: proto::Reply) -> Result<Vec<u8>, Errno> {
     GetXattrIn { room, name: b"" }.answer(&data.data).ok_or(Errno::RANGE)
 }
 
-fn caller(header: &InHeader, umask: u32) -> Caller {
+pub(super) fn caller(header: &InHeader, umask: u32) -> Caller {
     Caller { umask, ..super::hot::caller(header) }
 }
 

@@ -1,4 +1,4 @@
-//! The request request loop: one thread that reads every FUSE request, answers the data path itself, and hands the rest on.
+//! The request loop: one thread that reads every FUSE request, answers the data path itself, and hands the rest on.
 //!
 //! For each READ or WRITE that a held layout allows, in direct mode, on one extent:
 //! * while nothing else waits and the last one was alone too, the I/O is done in line (a blocking
@@ -21,6 +21,9 @@ use super::device::{Device, IO_BYTES_MAX};
 use super::ends::Ends;
 use super::flight::{Flight, LARGE_BYTES};
 use super::forward::Forwarder;
+use super::gate::Gate;
+use super::gathering::{Gathering, HELD_CHECK, Held, Verdict};
+use super::helpers::Helpers;
 use super::hidden::{Hidden, Target};
 use super::hot::{Holds, Hot, caller, span};
 use super::meta::Meta;
@@ -78,6 +81,7 @@ pub(crate) struct RequestLoop {
     ends: Arc<Ends>,
     redirect: Redirect,
     meta: Meta,
+    gathering: Gathering,
     lun: Option<Arc<Lun>>,
     flight: Flight,
     workers: Workers,
@@ -122,10 +126,11 @@ fn whole_request(head: &[u8], payload: &[u8], size: usize) -> Vec<u8> {
 }
 
 impl RequestLoop {
-    pub(crate) fn new(
+    pub(super) fn new(
         device: Arc<Device>,
         client: Arc<VolumeClient>,
         hidden: Arc<Hidden>,
+        helpers: Arc<Helpers>,
         fuser: Arc<Forwarder>,
     ) -> RequestLoop {
         let (meta_pool, hidden_pool) = (Pool::new("csvfs-meta", 128), Pool::new("csvfs-hidden", 128));
@@ -138,6 +143,7 @@ impl RequestLoop {
             meta_pool.clone(),
             hidden_pool.clone(),
             waiting.clone(),
+            Gate::new(client.clone(), helpers),
         );
         // Many, since all of those that wait for a LUN that stands still do so in a thread.
         let pool = Pool::new("csvfs-io", 1024);
@@ -145,6 +151,7 @@ impl RequestLoop {
         let goes_on = device.goes_on();
         RequestLoop {
             lun: client.modes.lun(),
+            gathering: Gathering::new(device.clone(), client.clone()),
             redirect: Redirect::new(slow.clone()),
             ends: Arc::new(Ends { slow: slow.clone(), hidden: hidden.clone(), hidden_pool }),
             slow,
@@ -213,6 +220,7 @@ impl RequestLoop {
         }
         loop {
             self.turn.add(&self.client.turns);
+            self.take_released();
             let mut drained = false;
             for _ in 0..BATCH {
                 match self.device.receive(&mut head, self.prefault.prepare(&mut payload)) {
@@ -301,6 +309,42 @@ impl RequestLoop {
         self.client.requests_are_back();
     }
 
+    /// Takes the requests that have waited for gathered appends.
+    fn take_released(&mut self) {
+        if !self.gathering.is_holding() {
+            return;
+        }
+        for Held { head, mut payload, size, .. } in self.gathering.released() {
+            self.start_deferred_async();
+            self.request(&head, &mut payload, size);
+            self.client.blocks.bufs.put(payload);
+        }
+    }
+
+    /// Returns true if the request is about a delegated file, and has been answered or is held.
+    fn gather(&mut self, header: &InHeader, head: &Head, payload: &mut AlignedBuf, size: usize) -> bool {
+        let is_concerned = |inode: &Arc<Inode>, gathering: &Gathering| {
+            inode.is_delegated.load(Ordering::Acquire) || gathering.holds(inode.nodeid)
+        };
+        let Some(inode) = self.inode(header.nodeid).filter(|inode| is_concerned(inode, &self.gathering))
+        else {
+            return false;
+        };
+        let len = size.saturating_sub(head.len());
+        let verdict = match header.opcode {
+            abi::WRITE => {
+                self.gathering.examine(header, &inode, &head[abi::IN_HEADER_BYTES..], &payload[..len])
+            }
+            _ => self.gathering.examine(header, &inode, &whole_body(head, payload, size), &[]),
+        };
+        if verdict == Verdict::Hold {
+            let payload = self.payload_of(payload, len);
+            self.gathering.hold(Held { header: *header, head: *head, payload, size, since: Instant::now() });
+        }
+        self.spins = verdict == Verdict::Answered;
+        verdict != Verdict::Pass
+    }
+
     /// Is nothing in flight?
     fn is_idle(&self) -> bool {
         self.flight.len() == 0 && self.workers.are_idle()
@@ -337,17 +381,23 @@ impl RequestLoop {
             fds.push(PollFd::from_borrowed_fd(replies.as_fd(), PollFlags::IN));
             timeout.get_or_insert(REPLIES_LOOK);
         }
+        if self.gathering.is_holding() {
+            timeout.get_or_insert(Timespec { tv_sec: 0, tv_nsec: HELD_CHECK.subsec_nanos().into() });
+        }
         // Whatever woke us up, the loop looks at everything.
         let _ = poll(&mut fds, timeout.as_ref());
     }
 
-    fn request(&mut self, head: &[u8], payload: &mut AlignedBuf, size: usize) {
+    fn request(&mut self, head: &Head, payload: &mut AlignedBuf, size: usize) {
         let Some(header) = InHeader::parse(head) else { return };
         let body = &head[abi::IN_HEADER_BYTES..];
         self.client.chan.unanswered.came(header.unique);
         self.prefault.note(header.opcode);
         if abi::is_awaited(header.opcode) {
             self.client.meta.heard(header.pid);
+        }
+        if self.gather(&header, head, payload, size) {
+            return;
         }
         match header.opcode {
             abi::READ => match IoIn::parse(body) {
@@ -475,7 +525,7 @@ impl RequestLoop {
             return self.device.error(header.unique, Errno::IO);
         }
         if io.reads_pages() {
-            self.client.cached_pages.watch(&inode);
+            self.client.cached_pages.page_read(&inode);
             if self.client.reader.pages_matter(&inode, io.handle) {
                 let caller = Caller { handle: io.handle, ..caller(header) };
                 return self.slow.read_pages(caller, inode, io.offset, io.size as usize);

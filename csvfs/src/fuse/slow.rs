@@ -85,9 +85,11 @@ impl Slow {
 
     pub(super) fn syncfs(&self, caller: Caller) {
         let (client, device) = (self.client.clone(), self.device.clone());
-        self.pool.run(move || match client.syncer.syncfs(caller) {
-            Ok(()) => device.reply(caller.request, &[]),
-            Err(errno) => device.error(caller.request, errno),
+        self.pool.run(move || {
+            match client.gatherer.send_all(client.op_timeout).and_then(|()| client.syncer.syncfs(caller)) {
+                Ok(()) => device.reply(caller.request, &[]),
+                Err(errno) => device.error(caller.request, errno),
+            }
         });
     }
 

@@ -146,7 +146,7 @@ impl Node {
         client.await_root().unwrap();
         let (parent, handle) =
             (client.inodes.get(1).map(|root| root.file.into()), client.files.new_handle(0));
-        let create = proto::Create { parent, name: name.into(), mode: 0o644, flags, handle };
+        let create = proto::Create { parent, name: name.into(), mode: 0o644, flags, handle, delegate: false };
         let attr = crate::client::cache::attrs::attr_of(
             &client.chan.call(Caller::default(), Op::Create(create)).unwrap(),
         )

@@ -206,6 +206,12 @@ impl Engine {
                 self.address_advice.get()
             )),
         };
+        if let Some(contact_ms) = self.quorum.last_contact_since_boot().filter(|_| why.is_none()) {
+            let until_ms = contact_ms + self.db.read().settings.silence_ms();
+            if let Err(error) = csv_sys::standing::publish(&self.config.run_dir, until_ms) {
+                tracing::debug!(%error, "csvfs cannot learn that this node is up, so it checks each cached read");
+            }
+        }
         let is_starting = self.quorum.is_starting();
         // csvfs may have been running all the time; that csvd was away for a moment is no reason to stop it.
         if why.is_some() && is_starting && self.quorum.now_ms() <= limit_ms {

@@ -50,6 +50,11 @@ impl QuorumWatch {
         self.state.lock().contact_ms
     }
 
+    /// The last contact, in milliseconds since the host has booted.
+    pub(super) fn last_contact_since_boot(&self) -> Option<u64> {
+        self.last_contact().map(|at_ms| at_ms + self.started_ms)
+    }
+
     pub(super) fn has_contact_within(&self, limit_ms: u64) -> bool {
         self.last_contact().is_some_and(|at_ms| self.now_ms().saturating_sub(at_ms) <= limit_ms)
     }

@@ -1,9 +1,11 @@
 //! Attributes as this node shows them: what the coordinator says, and over it what this node knows better.
 
+use super::kernel_names::KEPT_MAX;
 use super::meta::{InDir, Known, MetaCache};
 use crate::client::inode::told::{Asked, later};
 use crate::client::inode::{FileIo, Inode, InodeTable};
 use crate::client::state::Base;
+use crate::client::state::attached::Attached;
 use crate::client::state::lease::SessionLease;
 use csv_proto as proto;
 use proto::call::Op;
@@ -31,13 +33,19 @@ pub(crate) fn attr_of(reply: &proto::Reply) -> Result<proto::Attr, Errno> {
 #[derive(Debug)]
 pub(crate) struct Attributes {
     inodes: Arc<InodeTable>,
+    attached: Arc<Attached>,
     lease: Arc<SessionLease>,
     meta: Arc<MetaCache>,
 }
 
 impl Attributes {
     pub(crate) fn new(base: &Base, meta: &Arc<MetaCache>) -> Arc<Attributes> {
-        Arc::new(Attributes { inodes: base.inodes.clone(), lease: base.lease.clone(), meta: meta.clone() })
+        Arc::new(Attributes {
+            inodes: base.inodes.clone(),
+            attached: base.attached.clone(),
+            lease: base.lease.clone(),
+            meta: meta.clone(),
+        })
     }
 
     /// Takes a kernel reference to a file that an entry reply names.
@@ -63,6 +71,7 @@ impl Attributes {
                 io.known_size = attr.size;
             }
             add_untold(&io, &mut shown);
+            inode.pages.lock().size_shown(shown.size);
         }
         shown
     }
@@ -77,7 +86,37 @@ impl Attributes {
 
     /// As `Attributes::known_attr`, for an answer that the kernel may keep.
     pub(crate) fn attr_for_kernel(&self, inode: &Inode) -> Option<proto::Attr> {
-        self.known_attr(inode).and_then(|_| self.meta.expose_attr(inode.file, inode.nodeid))
+        let attr = self.known_attr(inode).and_then(|_| self.meta.expose_attr(inode.file, inode.nodeid));
+        attr.filter(|_| self.may_validate(inode))
+    }
+
+    /// Names the lease under which the file's data is unchanged. The writes of an attached disk bypass csvfs.
+    pub(crate) fn generation(&self, inode: &Inode) -> Option<u64> {
+        self.known_attr(inode)
+            .filter(|_| !self.attached.has(inode.file))
+            .and_then(|_| self.meta.generation(inode.file))
+    }
+
+    /// Valid attributes let the kernel serve reads from its pages. Ask this after they were exposed, so that a change in between
+    /// takes them back.
+    fn may_validate(&self, inode: &Inode) -> bool {
+        let pages = inode.pages.lock();
+        let (has_readers, has_pages) = (pages.handles().buffered > 0, pages.has_pages());
+        drop(pages);
+        if (has_readers || has_pages) && !self.trusts_pages() {
+            return false;
+        }
+        !has_readers || self.generation(inode).is_some_and(|lease| inode.pages.lock().is_current(Some(lease)))
+    }
+
+    /// False if a lease may have ended with a fence. Each cached read must then ask the coordinator.
+    pub(crate) fn trusts_pages(&self) -> bool {
+        self.lease.is_safe_from_fence(KEPT_MAX)
+    }
+
+    /// The attributes for a reader with `O_DIRECT`, whose I/O continues as long as its layouts, also without a coordinator.
+    pub(crate) fn for_direct_reader(&self, inode: &Inode) -> Option<proto::Attr> {
+        self.meta.attr(inode.file).filter(|_| self.lease.is_alive() && !knows_better(inode))
     }
 
     /// As `Attributes::known_attr`, if the kernel has not been told them yet.
@@ -85,11 +124,18 @@ impl Attributes {
         self.known_attr(inode).and_then(|_| self.meta.take_news(inode.file))
     }
 
-    /// Takes the reply to a write that was sent at `asked`.
+    /// Takes the reply to a write or a change of attributes that was sent at `asked`.
     pub(crate) fn got_written(&self, inode: &Inode, asked: Asked, reply: &proto::Reply) {
-        let attr = if let Some(Body::Count(count)) = &reply.body { count.attr } else { None };
-        let leased = attr.filter(|_| reply.lease && !knows_better(inode));
-        self.meta.written(asked, inode.file, leased);
+        self.meta.written(asked, inode.file, leased_attr(reply).filter(|_| !knows_better(inode)));
+    }
+
+    /// As [`Attributes::got_written`], for the call that has sent all that was gathered.
+    pub(crate) fn got_gathered(&self, inode: &Inode, asked: Asked, reply: &proto::Reply) {
+        self.meta.written(
+            asked,
+            inode.file,
+            leased_attr(reply).filter(|_| !inode.io.lock().has_uncommitted()),
+        );
     }
 
     /// The file behind a name, if the kernel has an inode for it and may keep both the name and the attributes. It gets one more
@@ -98,7 +144,10 @@ impl Attributes {
         let Known::File(known) = self.meta.name(at.dir, at.name)? else { return None };
         let inode = self.inodes.by_file(proto::file_id(known.file).ok()?)?;
         self.known_attr(&inode)?;
-        let attr = self.meta.expose_entry(at, inode.file, inode.nodeid, thread)?;
+        let attr = self
+            .meta
+            .expose_entry(at, inode.file, inode.nodeid, thread)
+            .filter(|_| self.may_validate(&inode))?;
         Some((self.inodes.reference_unless_other(inode.file)?, attr))
     }
 
@@ -132,6 +181,12 @@ impl Attributes {
     }
 }
 
+/// The attributes in the reply to a change, if they come with a lease.
+pub(crate) fn leased_attr(reply: &proto::Reply) -> Option<proto::Attr> {
+    let attr = if let Some(Body::Count(count)) = &reply.body { count.attr } else { attr_of(reply).ok() };
+    attr.filter(|_| reply.lease)
+}
+
 /// The attributes in a reply to a request made at `asked`, with the writes of this node that the reply may not include.
 pub(crate) fn with_own_writes(inode: &Inode, asked: Asked, mut attr: proto::Attr) -> proto::Attr {
     if attr.mode & S_IFMT == S_IFREG {
@@ -156,5 +211,5 @@ fn removed_directory(inode: &Inode) -> Option<proto::Attr> {
 
 /// Does this node know a size or a time of the file that the coordinator was not told?
 pub(crate) fn knows_better(inode: &Inode) -> bool {
-    inode.io.lock().has_uncommitted()
+    inode.has_gathered.load(Ordering::Acquire) || inode.io.lock().has_uncommitted()
 }

@@ -69,6 +69,8 @@ impl Names {
 #[derive(Debug)]
 struct Leased {
     attr: proto::Attr,
+    /// Differs from that of every entry from before the file's last change.
+    generation: u64,
     /// Under which number the kernel was granted them last, and when.
     exposed: Option<(u64, Instant)>,
     /// The directory of the name along with which they were granted.
@@ -182,6 +184,11 @@ impl MetaCache {
     /// Attributes of a file.
     pub(crate) fn attr(&self, file: FileId) -> Option<proto::Attr> {
         self.tables.lock().attrs.get(&file).map(|leased| leased.attr)
+    }
+
+    /// Names the lease on a file. No node has changed the file while this stays the same.
+    pub(crate) fn generation(&self, file: FileId) -> Option<u64> {
+        self.tables.lock().attrs.get(&file).map(|leased| leased.generation)
     }
 
     /// Attributes that the kernel may keep for its inode `nodeid`. They are only for answers about an inode that it has already: one
@@ -435,8 +442,16 @@ impl MetaCache {
     /// those are, no attributes are kept.
     ///
     /// `moves` has the names that the kernel is about to move, from and to: none after a failure, two for an exchange.
-    pub(crate) fn renamed(&self, names: [InDir<'_>; 2], moves: &[[InDir<'_>; 2]]) {
+    /// `leased` is a reply with a lease on both directories.
+    pub(crate) fn renamed(
+        &self,
+        names: [InDir<'_>; 2],
+        moves: &[[InDir<'_>; 2]],
+        leased: Option<(Asked, &proto::Reply)>,
+    ) {
         let (tables, now) = (&mut *self.tables.lock(), Instant::now());
+        let fresh =
+            leased.filter(|(asked, _)| names.iter().all(|at| tables.changes.none_since(*asked, at.dir)));
         let files: Vec<Option<FileId>> = moves.iter().map(|[from, _]| tables.meant(*from)).collect();
         for ([from, to], file) in moves.iter().zip(files) {
             let is_leased =
@@ -449,6 +464,10 @@ impl MetaCache {
         }
         if names.map(|at| tables.drop_name(at)).contains(&false) {
             tables.drop_attrs();
+        }
+        let dir_attrs = fresh.into_iter().flat_map(|(_, reply)| [reply.dir_attr, reply.new_dir_attr]);
+        for (at, attr) in names.iter().zip(dir_attrs).filter_map(|(at, attr)| Some((at, attr?))) {
+            tables.put_attr(at.dir, attr);
         }
     }
 
@@ -488,7 +507,14 @@ impl Tables {
         if self.attrs.len() >= ATTRS_MAX {
             self.drop_attrs();
         }
-        let first = Leased { attr, exposed: None, exposed_in: None, is_new: false, is_news: false };
+        let first = Leased {
+            attr,
+            generation: self.changes.now,
+            exposed: None,
+            exposed_in: None,
+            is_new: false,
+            is_news: false,
+        };
         let leased = self.attrs.entry(file).or_insert(first);
         leased.attr = attr;
         leased
@@ -669,7 +695,7 @@ mod tests {
             |cache| cache.changed(file(7)),
             |cache| cache.named(cache.ask(), file(2), b"a", None, None),
             |cache| cache.named(cache.ask(), file(2), b"another link", None, None),
-            |cache| cache.renamed([b"a", b"b"].map(|name| InDir { dir: file(2), name }), &[]),
+            |cache| cache.renamed([b"a", b"b"].map(|name| InDir { dir: file(2), name }), &[], None),
             MetaCache::clear,
         ];
         for (number, way) in ways.into_iter().enumerate() {
@@ -741,7 +767,7 @@ mod tests {
         cache.learn_name(cache.ask(), file(2), &name("b"), None);
         assert!(matches!(cache.name(file(2), b"a"), Some(Known::File(_))));
         assert!(matches!(cache.name(file(2), b"b"), Some(Known::Absent)));
-        cache.renamed([b"a", b"b"].map(|name| InDir { dir: file(2), name }), &[]);
+        cache.renamed([b"a", b"b"].map(|name| InDir { dir: file(2), name }), &[], None);
         assert!(cache.name(file(2), b"a").is_none());
         assert!(cache.name(file(2), b"b").is_none());
         assert!(cache.attr(file(7)).is_none());

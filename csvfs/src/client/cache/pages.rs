@@ -1,6 +1,7 @@
 //! Drops the pages that the kernel has read for mappings and sendfile(2) when another node changes their file.
 //!
-//! The attribute lease covers them: the coordinator breaks it before another node writes. A file without that lease is polled
+//! They bypass the gate that read(2) passes ([`crate::fuse`]). The attribute lease covers them:
+//! the coordinator breaks it before another node writes. A file without that lease is polled
 //! once a second, and its pages are dropped if it has changed.
 
 use super::attrs::{Attributes, attr_of};
@@ -56,6 +57,13 @@ impl CachedPages {
     }
 
     /// Call this before a page is read.
+    pub(crate) fn page_read(&self, inode: &Inode) {
+        let lease = self.attrs.generation(inode);
+        inode.pages.lock().page_read(lease);
+        self.watch(inode);
+    }
+
+    /// Call this when an open keeps the file's pages.
     pub(crate) fn watch(&self, inode: &Inode) {
         let first =
             || if self.attrs.known_attr(inode).is_some() { Watch::Leased } else { Watch::Polled(None) };
@@ -79,7 +87,7 @@ impl CachedPages {
         self.watched.lock().values_mut().for_each(|watch| *watch = Watch::Polled(None));
     }
 
-    /// Polls the files without a lease. Closed ones are forgotten, because every open drops a file's pages.
+    /// Polls the files without a lease. Closed ones are forgotten, because the next open drops stale pages.
     pub(crate) fn check(&self) {
         let mut watched = self.watched.lock();
         if watched.is_empty() {

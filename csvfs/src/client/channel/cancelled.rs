@@ -101,6 +101,7 @@ impl Channel {
             sent: true,
             reclaim: false,
             bound: false,
+            tenure: 0,
             cancelled: true,
             abandoned: true,
             touched: locked.into_iter().collect(),

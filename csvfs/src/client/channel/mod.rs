@@ -130,6 +130,7 @@ struct Pending {
     reclaim: bool,
     /// See [`Caller`].
     bound: bool,
+    tenure: u64,
     handle: u64,
     /// The coordinator is asked to end it early.
     cancelled: bool,
@@ -280,6 +281,8 @@ pub(crate) struct Channel {
     /// See [`offline`].
     offline: AtomicBool,
     next_call: AtomicU64,
+    /// See [`Caller::tenure`]. It changes under the lock.
+    tenure: AtomicU64,
     pub(crate) unanswered: Unanswered,
     pub(crate) guests: GuestDisks,
     op_timeout: Duration,
@@ -310,6 +313,9 @@ pub(crate) struct Caller {
     pub(crate) umask: u32,
     /// To be done by this coordinator or not at all: the call ends with ENOTCONN when the link breaks.
     pub(crate) bound: bool,
+    /// Not 0: it sends data that was acknowledged earlier. It has no timeout, but fails once this node's sessions are no longer
+    /// continuous, because another node may have written since.
+    pub(crate) tenure: u64,
     /// Open file through which it came; 0 when that does not matter.
     pub(crate) handle: u64,
 }
@@ -344,6 +350,7 @@ impl Channel {
             watcher: OnceLock::new(),
             offline: AtomicBool::new(false),
             next_call: AtomicU64::new(first_call),
+            tenure: AtomicU64::new(1),
             unanswered,
             op_timeout,
             guests,
@@ -354,7 +361,24 @@ impl Channel {
 
     /// How long an operation waits for the coordinator.
     pub(crate) fn timeout(&self, caller: Caller) -> Duration {
-        if self.guests.contains(caller.handle) { WAIT_MAX } else { self.op_timeout }
+        if caller.tenure != 0 || self.guests.contains(caller.handle) { WAIT_MAX } else { self.op_timeout }
+    }
+
+    pub(crate) fn tenure(&self) -> u64 {
+        self.tenure.load(Ordering::Acquire)
+    }
+
+    /// True if the caller's data must not be written any more.
+    pub(crate) fn is_outdated(&self, caller: Caller) -> bool {
+        caller.tenure != 0 && caller.tenure != self.tenure()
+    }
+
+    /// This node has lost what it held.
+    pub(crate) fn end_tenure(&self) {
+        let state = self.state.lock();
+        self.tenure.fetch_add(1, Ordering::AcqRel);
+        drop(state);
+        self.end_calls(Errno::IO, |pending| pending.tenure != 0);
     }
 
     /// Epoch of the ownership that the session belongs to.
@@ -388,6 +412,14 @@ impl Channel {
         let state = self.state.lock();
         if let Some(link) = &state.link {
             link.send(proto::ClientMessage { epoch: state.epoch.0, body: Some(body) });
+        }
+    }
+
+    /// As [`Channel::post`], unless another coordinator has taken over since `epoch`.
+    pub(crate) fn post_in(&self, epoch: Epoch, body: Out) {
+        let state = self.state.lock();
+        if let Some(link) = state.link.as_ref().filter(|_| state.epoch == epoch) {
+            link.send(proto::ClientMessage { epoch: epoch.0, body: Some(body) });
         }
     }
 
@@ -456,8 +488,9 @@ impl Channel {
     pub(crate) fn start(&self, caller: Caller, op: Op, done: OnDone) -> Result<(), Box<NotStarted>> {
         let state = self.state.lock();
         let is_full = state.is_full() && !is_lock_wait(&op);
-        // What gives a lock back keeps its place before later requests, and there are no more of them than locks.
-        if (is_full || state.is_held_up(&op)) && !state.closed && !is_unlock(&op) {
+        // Unlocks and registrations must precede later requests. The numbers of locks and handles bound them.
+        let keeps_place = is_unlock(&op) || matches!(&op, Op::Open(open) if open.is_registration());
+        if (is_full || state.is_held_up(&op)) && !state.closed && !keeps_place {
             return Err(Box::new(NotStarted { op, done }));
         }
         self.start_locked(state, caller, op, done);
@@ -566,7 +599,7 @@ impl Channel {
         if self.is_offline() && !reclaim {
             return Err(Errno::NOMEDIUM);
         }
-        if self.guests.is_displaced(caller.handle) {
+        if self.guests.is_displaced(caller.handle) || self.is_outdated(caller) {
             return Err(Errno::IO);
         }
         state.take_lock_wait(caller, &op)?;
@@ -608,6 +641,7 @@ impl Channel {
             sent,
             reclaim,
             bound: caller.bound,
+            tenure: caller.tenure,
             handle: caller.handle,
             cancelled: false,
             abandoned: false,
@@ -926,7 +960,9 @@ impl Channel {
     pub(crate) fn close(&self) {
         self.state.lock().closed = true;
         // These have no deadline that would end them.
-        self.end_calls(Errno::SHUTDOWN, |pending| self.guests.contains(pending.handle));
+        self.end_calls(Errno::SHUTDOWN, |pending| {
+            pending.tenure != 0 || self.guests.contains(pending.handle)
+        });
         self.settled.notify_all();
         self.room.notify_all();
         self.deadlines.notify_all();

@@ -6,6 +6,7 @@
 //! again. Every round makes progress or the loop ends at the operation's time-out or after [`ROUNDS_MAX`] rounds. A
 //! direct I/O that fails on its path is repeated block-redirected, so the application sees no error.
 
+mod gather;
 mod pages;
 mod read;
 pub(crate) mod sparse;
@@ -13,12 +14,14 @@ mod sync;
 pub(crate) mod trim;
 mod write;
 
+pub(crate) use gather::Gatherer;
 pub(crate) use pages::PageWriter;
 pub(crate) use read::Reader;
 pub(crate) use sync::Syncer;
 pub(crate) use write::Writer;
 
 use crate::client::cache::attrs::Attributes;
+use crate::client::cache::delegations::Delegations;
 use crate::client::cache::kernel::KernelCache;
 use crate::client::cache::meta::MetaCache;
 use crate::client::io::blocks::BlockIo;
@@ -63,6 +66,7 @@ pub(crate) struct Services {
     pub(crate) meta: Arc<MetaCache>,
     pub(crate) kernel: Arc<KernelCache>,
     pub(crate) attrs: Arc<Attributes>,
+    pub(crate) delegations: Arc<Delegations>,
     pub(crate) files: Arc<OpenFiles>,
     pub(crate) guests: Arc<GuestClaims>,
     pub(crate) path: Arc<LunPath>,
@@ -81,6 +85,7 @@ impl Services {
         let blocks = BlockIo::new(base, &path, &smb);
         let layouts = LayoutClient::new(base, &meta, &kernel, &files, maps);
         let guests = GuestClaims::new(base, &files, &kernel);
-        Services { meta, kernel, attrs, files, guests, path, smb, blocks, layouts }
+        let delegations = Delegations::new(base, &meta);
+        Services { meta, kernel, attrs, delegations, files, guests, path, smb, blocks, layouts }
     }
 }

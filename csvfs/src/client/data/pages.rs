@@ -29,6 +29,8 @@ use std::time::Instant;
 
 /// Space for the holes of a mapping is reserved in these units.
 const RESERVE_BYTES: u64 = 64 << 10;
+/// With this much free space, none is reserved, however large the file is.
+const AMPLE_BYTES: u64 = 1 << 30;
 
 /// What a program has changed.
 #[derive(Debug, Clone, Copy)]
@@ -102,7 +104,7 @@ impl PageWriter {
         Ok(data)
     }
 
-    /// Allocates pages of zeros if the whole file would not fit into the free space. Otherwise a read leaves a file sparse.
+    /// Allocates pages of zeros if the volume is nearly full, and the whole file would not fit. Otherwise a read leaves a file sparse.
     fn reserve_holes(
         &self,
         caller: Caller,
@@ -123,7 +125,10 @@ impl PageWriter {
         else {
             return Err(Errno::PROTO);
         };
-        for offset in units.into_iter().filter(|_| space.bavail.saturating_mul(space.frsize.into()) < size) {
+        for offset in units
+            .into_iter()
+            .filter(|_| space.bavail.saturating_mul(space.frsize.into()) < size.min(AMPLE_BYTES))
+        {
             let (len, mode) = (RESERVE_BYTES.min(size - offset), libc::FALLOC_FL_KEEP_SIZE.cast_unsigned());
             let op = Op::Fallocate(proto::Fallocate { file, offset, len, mode, kill_suidgid: false });
             self.layouts.change_data(caller, inode, op)?;

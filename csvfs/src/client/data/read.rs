@@ -25,7 +25,6 @@ use proto::call::Op;
 use proto::reply::Body;
 use rustix::io::Errno;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// Small reads of a file without a layout before one is asked for.
@@ -275,7 +274,7 @@ impl Reader {
     /// The kernel reads pages to keep them. Has anything to be seen to then? A program that opened the file
     /// with `O_DIRECT` and has taken that flag off again reads pages that nobody would drop for it.
     pub(crate) fn pages_matter(&self, inode: &Inode, handle: u64) -> bool {
-        inode.may_be_mapped.load(Ordering::Relaxed) || self.files.reads_directly(handle)
+        inode.may_be_mapped() || self.files.reads_directly(handle)
     }
 
     /// The kernel has been answered such a read.

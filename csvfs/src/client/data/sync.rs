@@ -206,7 +206,7 @@ impl Syncer {
             );
             self.events.report("data-lost", text);
         }
-        if tell == Tell::Nothing { Ok(()) } else { Err(Errno::IO) }
+        if tell == Tell::Nothing { Ok(()) } else { Err(inode.io.lock().losses.errno()) }
     }
 
     /// Answers [`csv_lun::disk::LOSS_OPCODE`].

@@ -1,7 +1,8 @@
 //! Writing.
 
 use super::{COLLISION_CHECK, IO_BYTES_MAX, ROUNDS_MAX, SMALL_WRITE_MAX, Services, WriteAt};
-use crate::client::cache::attrs::{Attributes, attr_of};
+use crate::client::cache::attrs::{Attributes, attr_of, knows_better, leased_attr};
+use crate::client::cache::delegations::{Delegations, Ticket, allows_gathering, is_small};
 use crate::client::cache::kernel::KernelCache;
 use crate::client::cache::meta::MetaCache;
 use crate::client::channel::unanswered::SENT_AGAIN;
@@ -45,6 +46,7 @@ pub(crate) struct Writer {
     meta: Arc<MetaCache>,
     kernel: Arc<KernelCache>,
     attrs: Arc<Attributes>,
+    delegations: Arc<Delegations>,
     files: Arc<OpenFiles>,
     path: Arc<LunPath>,
     smb: Arc<Redirector>,
@@ -62,6 +64,7 @@ impl Writer {
             meta: lower.meta.clone(),
             kernel: lower.kernel.clone(),
             attrs: lower.attrs.clone(),
+            delegations: lower.delegations.clone(),
             files: lower.files.clone(),
             path: lower.path.clone(),
             smb: lower.smb.clone(),
@@ -299,13 +302,15 @@ impl Writer {
     ) -> Result<(), Errno> {
         let mut done = 0;
         for piece in write.data.chunks(IO_BYTES_MAX) {
+            let ticket = self.delegation_ticket(caller, inode, write);
             let op = Op::Write(proto::Write {
                 file: Some(inode.file.into()),
                 offset: write.offset + done,
                 data: bytes::Bytes::copy_from_slice(piece),
                 append: write.append,
                 kill_suidgid: write.kill_setid,
-                sync: false,
+                delegate_to: ticket.map_or(0, |_| caller.handle),
+                ..proto::Write::default()
             });
             let asked = self.meta.ask();
             let reply = self.layouts.change_data(caller, inode, op)?;
@@ -324,8 +329,25 @@ impl Writer {
                 Some(_) | None => io.known_size = io.known_size.max(write.offset + done),
             }
             io.prealloc.wrote(write.offset + done);
+            drop(io);
+            if let Some((ticket, attr)) =
+                ticket.zip(leased_attr(&reply)).filter(|_| reply.is_delegated && !knows_better(inode))
+            {
+                self.delegations.granted(ticket, inode, caller.handle, attr);
+            }
         }
         Ok(())
+    }
+
+    /// A small append through a file's only handle requests a write delegation for those that follow.
+    fn delegation_ticket(&self, caller: Caller, inode: &Inode, write: WriteAt<'_>) -> Option<Ticket> {
+        let size = inode.io.lock().size();
+        let is_wanted = (write.append || write.offset == size)
+            && is_small(size, write.data.len() as u64)
+            && !self.path.is_coordinator()
+            && self.files.flags(caller.handle).is_some_and(allows_gathering)
+            && inode.pages.lock().handles().all == 1;
+        self.delegations.ticket().filter(|_| is_wanted)
     }
 
     pub(crate) fn write_through_fs(
@@ -334,8 +356,8 @@ impl Writer {
         inode: &Arc<Inode>,
         write: WriteAt<'_>,
     ) -> Result<(), Errno> {
-        // SMB has no append.
-        if self.path.is_coordinator() || write.append || self.smb.pool().is_err() {
+        // SMB has no append. Gathered data would arrive as the coordinator's own write, and wait for its own delegation.
+        if self.path.is_coordinator() || write.append || caller.tenure != 0 || self.smb.pool().is_err() {
             return self.write_by_call(caller, inode, write);
         }
         let pool = self.smb.pool()?;

@@ -2,6 +2,7 @@
 //! each open file, as Linux does for a local one. When nobody has been told yet, those who open it later are
 //! told too. A guest's disk is told for as long as it is open (decision 043).
 
+use rustix::io::Errno;
 use std::collections::BTreeSet;
 
 /// Of one file.
@@ -11,6 +12,8 @@ pub(crate) struct Losses {
     untold: BTreeSet<u64>,
     /// Nobody has been told of the last loss.
     unseen: bool,
+    /// Why the last loss happened, if an application can act on that.
+    cause: Option<Errno>,
 }
 
 /// What there is to tell.
@@ -27,7 +30,17 @@ impl Losses {
     /// Data was lost while the file was open as these.
     pub(crate) fn happened(&mut self, open: impl IntoIterator<Item = u64>) {
         self.untold.extend(open);
-        self.unseen = true;
+        (self.unseen, self.cause) = (true, None);
+    }
+
+    /// The last loss was caused by this error.
+    pub(crate) fn explain(&mut self, errno: Errno) {
+        self.cause = matches!(errno, Errno::NOSPC | Errno::DQUOT).then_some(errno);
+    }
+
+    /// The error that reports a loss.
+    pub(crate) fn errno(&self) -> Errno {
+        self.cause.unwrap_or(Errno::IO)
     }
 
     /// The file was opened.

@@ -9,6 +9,7 @@
 pub(crate) mod logged;
 pub(crate) mod losses;
 pub(crate) mod mapped;
+pub(crate) mod page_cache;
 pub(crate) mod preallocation;
 pub(crate) mod requests;
 pub(crate) mod sectors;
@@ -18,6 +19,7 @@ pub(crate) mod yielding;
 use crate::client::channel::unanswered::SENT_AGAIN;
 use crate::client::inode::losses::Losses;
 use crate::client::inode::mapped::Mapped;
+use crate::client::inode::page_cache::PageCache;
 use crate::client::inode::preallocation::Preallocation;
 use crate::in_order::InOrder;
 use crate::restart_file::{Key, Kind, RestartFile, Value, value};
@@ -63,9 +65,12 @@ pub(crate) struct Inode {
     /// one before. And pages of mappings that need a layout first, of which many come at once: side by side
     /// they would take it from each other.
     pub(crate) in_order: InOrder,
-    /// Some program has it open for reading and writing, and may change it through a mapping.
-    pub(crate) may_be_mapped: AtomicBool,
-    /// What the kernel was shown of it since.
+    /// This node has a write delegation of it, and has gathered changes under that.
+    pub(crate) is_delegated: AtomicBool,
+    pub(crate) has_gathered: AtomicBool,
+    /// Take no other lock while holding this one.
+    pub(crate) pages: Mutex<PageCache>,
+    /// What the kernel was shown of it while it could be mapped for writing.
     pub(crate) mapped: Mutex<Mapped>,
 }
 
@@ -119,6 +124,8 @@ pub(crate) struct FileIo {
     pub(crate) direct_write_time: Option<proto::Time>,
     /// The request of the last append that has moved the end of the file.
     pub(crate) appended: u64,
+    /// Its last writer here has closed it, so its layouts go back, and other nodes can have leases.
+    pub(crate) is_finished: bool,
     /// What the restart state file says of this.
     noted: Value,
 }
@@ -290,6 +297,7 @@ impl InodeTable {
             // As it may have been: who asks in vain loses a moment.
             inode.setid.store(true, Ordering::Relaxed);
             inode.locked.store(true, Ordering::Relaxed);
+            inode.pages.lock().inherit();
             // Earlier releases leave these words 0.
             inode.is_unsynced.store(is_synced == 0, Ordering::Relaxed);
             if is_flushed == 0 || writable.contains(&ino) {
@@ -448,6 +456,11 @@ impl InodeTable {
 }
 
 impl Inode {
+    /// True if a program on this node may change the file through a mapping.
+    pub(crate) fn may_be_mapped(&self) -> bool {
+        self.pages.lock().handles().mappers > 0
+    }
+
     /// See [`InodeTable::note_unsynced`].
     pub(crate) fn is_unsynced(&self) -> bool {
         self.is_unsynced.load(Ordering::Relaxed)
@@ -478,7 +491,9 @@ impl Inode {
             io_ended: Condvar::new(),
             commits: Mutex::default(),
             in_order: InOrder::default(),
-            may_be_mapped: AtomicBool::new(false),
+            is_delegated: AtomicBool::new(false),
+            has_gathered: AtomicBool::new(false),
+            pages: Mutex::default(),
             mapped: Mutex::default(),
         }
     }

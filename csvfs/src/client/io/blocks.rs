@@ -65,7 +65,7 @@ impl BlockIo {
             if self.chan.is_offline() {
                 return Err(Errno::NOMEDIUM);
             }
-            if Instant::now() >= *deadline {
+            if Instant::now() >= *deadline || self.chan.is_outdated(caller) {
                 return Err(Errno::IO);
             }
             // The end of this ownership waits for what is done for other nodes; they ask the next owner.

@@ -126,20 +126,24 @@ impl LayoutClient {
         outcome
     }
 
-    /// No program has the file open here any more: space that was made ahead of its writer goes back.
+    /// The file's last writer here has closed it: its layouts go back. Of a file that was written for other nodes, only the space
+    /// that was allocated ahead does.
     ///
     /// Not while more is asked for: the answer could put the right back with the size of before. And not with a size that
     /// the coordinator was not told, which would be lost with a broken link; the commit comes here again.
     pub(crate) fn closed(&self, inode: &Inode) {
         let mut io = inode.io.lock();
-        let Some(eof) = io.cache.eof().filter(|eof| !eof.dirty && !io.prealloc.is_requested()) else {
-            return;
-        };
-        if !self.chan.is_open() || self.files.is_open_here(inode) {
+        let eof = io.cache.eof();
+        if eof.is_some_and(|eof| eof.dirty) || io.prealloc.is_requested() || !self.chan.is_open() {
             return;
         }
+        let start = match eof {
+            _ if std::mem::take(&mut io.is_finished) && io.cache.writable_len() > 0 => 0,
+            Some(eof) if !self.files.is_open_here(inode) => eof.size,
+            Some(_) | None => return,
+        };
         let mut returns = Vec::new();
-        io.cache.give_back(ByteRange::new(eof.size, u64::MAX), &mut returns);
+        io.cache.give_back(ByteRange::new(start, u64::MAX), &mut returns);
         io.prealloc.reset();
         self.send_returns(inode.file, &mut io, &returns);
     }

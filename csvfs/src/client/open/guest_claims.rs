@@ -76,18 +76,25 @@ impl GuestClaims {
     /// Claims a handle that another program has opened and passed to QEMU or a loop device. Runs before each write that has no
     /// layout, which includes the first one after a lost session.
     pub(crate) fn examine_writer(&self, caller: Caller) -> Result<(), Errno> {
-        let guests = &self.chan.guests;
-        match guests.get(caller.handle) {
-            Some(candidate) if candidate.is_guest && candidate.was_away => self.claim(caller),
-            Some(candidate) if !candidate.is_guest && candidate.examined != Some(caller.pid) => {
-                if programs::is_qemu(caller.pid) || programs::is_loop_worker(caller.pid) {
-                    return self.claim(caller);
-                }
-                guests.update(caller.handle, |candidate| candidate.examined = Some(caller.pid));
-                Ok(())
-            }
-            _ => Ok(()),
+        let is_confirmed = self
+            .chan
+            .guests
+            .get(caller.handle)
+            .is_some_and(|candidate| candidate.is_guest && !candidate.was_away);
+        if !is_confirmed && self.writes_for_guest(caller) { self.claim(caller) } else { Ok(()) }
+    }
+
+    /// True if the handle is a guest disk, or this write shows it to be one.
+    pub(crate) fn writes_for_guest(&self, caller: Caller) -> bool {
+        let Some(candidate) = self.chan.guests.get(caller.handle) else { return false };
+        if candidate.is_guest || candidate.examined == Some(caller.pid) {
+            return candidate.is_guest;
         }
+        let is_guest = programs::is_qemu(caller.pid) || programs::is_loop_worker(caller.pid);
+        if !is_guest {
+            self.chan.guests.update(caller.handle, |candidate| candidate.examined = Some(caller.pid));
+        }
+        is_guest
     }
 
     /// Claims a handle that has taken the lock by which QEMU and attached disks announce their writes.

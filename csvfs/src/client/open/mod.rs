@@ -2,14 +2,16 @@
 
 pub(crate) mod guest_claims;
 pub(crate) mod held_locks;
+pub(crate) mod leased_opens;
 pub(crate) mod lock_rows;
 pub(crate) mod lost_locks;
 pub(crate) mod page_right;
 pub(crate) mod page_rights;
 
 use crate::client::channel::Channel;
-use crate::client::inode::{FileIo, Inode};
+use crate::client::inode::{FileIo, Inode, InodeTable};
 use crate::client::open::held_locks::HeldLocks;
+use crate::client::open::leased_opens::LeasedOpens;
 use crate::client::open::lost_locks::LostLocks;
 use crate::client::state::Base;
 use crate::restart_file::{Key, Kind, RestartFile, file_of, value};
@@ -34,6 +36,10 @@ impl OpenHandle {
     pub(crate) fn is_read_write(&self) -> bool {
         self.flags.cast_signed() & libc::O_ACCMODE == libc::O_RDWR
     }
+
+    fn count(&self, inodes: &InodeTable, by: i32) {
+        inodes.by_file(self.file).into_iter().for_each(|inode| inode.pages.lock().count(self.flags, by));
+    }
 }
 
 /// Files that programs have open, and those whose end the coordinator may not know of.
@@ -56,6 +62,8 @@ pub(crate) struct OpenFiles {
     next_handle: AtomicU64,
     pub(crate) locks: HeldLocks,
     pub(crate) lost: LostLocks,
+    pub(crate) leased: Arc<LeasedOpens>,
+    inodes: Arc<InodeTable>,
     pub(crate) mount_point: MountPoint,
     chan: Arc<Channel>,
     restart_file: Arc<RestartFile>,
@@ -63,8 +71,12 @@ pub(crate) struct OpenFiles {
 
 impl OpenFiles {
     pub(crate) fn new(base: &Base, mount_point: MountPoint, first_number: u64) -> Arc<OpenFiles> {
+        let (inherited, _) = open_files(&base.restart_file);
+        inherited.values().for_each(|open| open.count(&base.inodes, 1));
         Arc::new(OpenFiles {
-            handles: Mutex::new(open_files(&base.restart_file).0),
+            handles: Mutex::new(inherited),
+            leased: LeasedOpens::new(base.chan.clone()),
+            inodes: base.inodes.clone(),
             next_handle: first_number.into(),
             locks: HeldLocks::of(base.restart_file.clone()),
             lost: LostLocks::of(base.restart_file.clone()),
@@ -84,12 +96,15 @@ impl OpenFiles {
     pub(crate) fn opened(&self, handle: u64, open: OpenHandle) {
         self.note_open(handle, open, false);
         self.chan.guests.opened(handle, open.flags);
-        self.handles.lock().insert(handle, open);
+        if self.handles.lock().insert(handle, open).is_none() {
+            open.count(&self.inodes, 1);
+        }
     }
 
     /// An open file has come to its end, which the coordinator is to be told.
     pub(crate) fn closing(&self, handle: u64) -> Option<OpenHandle> {
         let open = self.handles.lock().remove(&handle)?;
+        open.count(&self.inodes, -1);
         self.note_open(handle, open, true);
         self.restart_file.remove(Key(Kind::Loss, [handle, 0, 0, 0]));
         Some(open)
@@ -128,7 +143,7 @@ impl OpenFiles {
 
     /// Has some program of this node the file open, or mapped?
     pub(crate) fn is_open_here(&self, inode: &Inode) -> bool {
-        self.handles.lock().values().any(|open| open.file == inode.file)
+        inode.pages.lock().handles().all > 0
     }
 
     /// Has some program of this node the file open for appending?
@@ -156,9 +171,13 @@ impl OpenFiles {
             .collect()
     }
 
+    pub(crate) fn flags(&self, handle: u64) -> Option<u32> {
+        self.handles.lock().get(&handle).map(|open| open.flags)
+    }
+
     pub(crate) fn reads_directly(&self, handle: u64) -> bool {
         const O_DIRECT: u32 = libc::O_DIRECT.cast_unsigned();
-        self.handles.lock().get(&handle).is_some_and(|open| open.flags & O_DIRECT != 0)
+        self.flags(handle).is_some_and(|flags| flags & O_DIRECT != 0)
     }
 
     /// Who opened these open files.

@@ -83,10 +83,12 @@ impl<R> PageRight<R> {
         self.take_waiting(is_locked)
     }
 
+    /// True if the kernel has been given a page during this drain, which then counts as failed.
+    pub(super) fn is_spoiled(&self) -> bool {
+        self.phase == Phase::Draining { is_spoiled: true }
+    }
+
     pub(super) fn drained(&mut self) -> Action<R> {
-        if self.phase == (Phase::Draining { is_spoiled: true }) {
-            return self.enter(Phase::Draining { is_spoiled: false }, Action::Drain);
-        }
         self.enter(Phase::Unlocking, Action::Unlock)
     }
 
@@ -133,7 +135,10 @@ mod tests {
     fn a_page_that_is_served_during_a_drain_is_drained_too() {
         let mut right = PageRight::new(true);
         assert_eq!([right.recalled(), right.read(1, true)], [Drain, Nothing]);
-        assert_eq!([right.drain_is_slow(true), right.drained()], [Serve(vec![1]), Drain]);
+        assert_eq!([right.drain_is_slow(true), right.read(2, true)], [Serve(vec![1]), Nothing]);
+        assert!(right.is_spoiled());
+        assert_eq!([right.drain_failed(true), right.recalled()], [Serve(vec![2]), Drain]);
+        assert!(!right.is_spoiled());
         assert_eq!(
             [right.drain_is_slow(true), right.drained(), right.unlocked()],
             [Nothing, Unlock, Nothing]

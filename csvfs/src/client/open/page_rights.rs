@@ -8,13 +8,13 @@ use super::page_right::{Action, PageRight};
 use crate::client::channel::{Caller, Channel, check};
 use crate::client::inode::{Inode, InodeTable};
 use crate::client::state::Base;
+use crate::client::state::lease::SessionLease;
 use csv_proto::{self as proto, call::Op};
 use csv_sys::pool::Pool;
 use csv_types::FileId;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::collections::HashMap;
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -46,6 +46,7 @@ pub(crate) struct PageRights {
     drain: OnceLock<Drain>,
     pool: Pool,
     chan: Arc<Channel>,
+    lease: Arc<SessionLease>,
     inodes: Arc<InodeTable>,
     files: Arc<OpenFiles>,
 }
@@ -77,6 +78,7 @@ impl PageRights {
             drain: OnceLock::new(),
             pool: Pool::new("page-rights", HANDOVERS_MAX),
             chan: base.chan.clone(),
+            lease: base.lease.clone(),
             inodes: base.inodes.clone(),
             files: files.clone(),
         })
@@ -88,10 +90,9 @@ impl PageRights {
     }
 
     /// Runs `read` when the kernel may have pages of the file. All handles share them, so this holds for read-only ones too.
+    /// The previous release's coordinator would never recall the right.
     pub(crate) fn admit(self: &Arc<Self>, inode: &Inode, read: PageRead) {
-        if !inode.may_be_mapped.load(Ordering::Relaxed)
-            || self.files.read_write_handles(inode.file).is_empty()
-        {
+        if !inode.may_be_mapped() || !self.lease.has_delegations() {
             return read(Ok(Permit::default()));
         }
         self.step(inode.file, |right, is_locked| right.read(read, is_locked));
@@ -199,11 +200,17 @@ impl PageRights {
         }
         let mut patience = DRAIN_PATIENCE;
         loop {
-            let is_drained = self.drain_once(file, patience);
-            if !self.apply(
-                file,
-                |right, is_locked| if is_drained { right.drained() } else { right.drain_failed(is_locked) },
-            ) {
+            let (is_drained, mut is_spoiled) = (self.drain_once(file, patience), false);
+            self.apply(file, |right, is_locked| {
+                is_spoiled = is_drained && right.is_spoiled();
+                if is_drained && !is_spoiled { right.drained() } else { right.drain_failed(is_locked) }
+            });
+            if !is_spoiled {
+                return;
+            }
+            // The reads that have waited end first. Otherwise the next drain would wait for their pages, and be spoiled again.
+            std::thread::sleep(HOLD_MIN);
+            if !self.apply(file, |right, _| right.recalled()) {
                 return;
             }
             patience = DRAIN_PATIENCE_MAX.min(patience + DRAIN_PATIENCE);

@@ -5,14 +5,17 @@ use super::attached::Attached;
 use crate::client::channel::Channel;
 use crate::clock::now_ms;
 use crate::restart_file::{Key, Kind, RestartFile, value};
+use csv_sys::standing::Standing;
 use csv_types::Epoch;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// Limits of the time between two status reports, whatever the lease is.
 const REPORT_EVERY_MIN: Duration = Duration::from_secs(1);
 const REPORT_EVERY_MAX: Duration = Duration::from_secs(2);
+/// A node is fenced for ignoring a recall only after it has been silent for longer than this.
+const RENEWAL_FRESH_MS: u64 = 5000;
 const LEASE: Key = Key(Kind::Lease, [0; 4]);
 
 #[derive(Debug)]
@@ -30,6 +33,8 @@ pub(crate) struct SessionLease {
     reclaiming: AtomicBool,
     /// What the last coordinator has promised; see [`SessionLease::is_fenced_first`].
     fenced_first: AtomicBool,
+    has_delegations: AtomicBool,
+    standing: OnceLock<Standing>,
 }
 
 impl SessionLease {
@@ -55,12 +60,20 @@ impl SessionLease {
             refused: false.into(),
             reclaiming: (reclaiming != 0).into(),
             fenced_first: false.into(),
+            has_delegations: true.into(),
+            standing: OnceLock::new(),
         }
     }
 
     pub(crate) fn set_terms(&self, welcome: &csv_proto::Welcome) {
         self.lease_ms.store(welcome.lease_ms, Ordering::Release);
         self.fenced_first.store(welcome.fences_first, Ordering::Release);
+        self.has_delegations.store(welcome.delegates, Ordering::Release);
+    }
+
+    /// False while a node of the previous release coordinates.
+    pub(crate) fn has_delegations(&self) -> bool {
+        self.has_delegations.load(Ordering::Acquire)
     }
 
     pub(crate) fn set_reclaiming(&self, is_reclaiming: bool) {
@@ -90,6 +103,19 @@ impl SessionLease {
     /// May cached metadata be used now?
     pub(crate) fn is_session_live(&self) -> bool {
         self.chan.is_open() && self.is_alive()
+    }
+
+    pub(crate) fn follow(&self, standing: Standing) {
+        self.standing.get_or_init(|| standing);
+    }
+
+    /// True if this node cannot be fenced within `time`. A fence ends its leases without its knowledge.
+    pub(crate) fn is_safe_from_fence(&self, time: Duration) -> bool {
+        let then_ms = now_ms() + u64::try_from(time.as_millis()).unwrap_or_default();
+        let renewed_ms =
+            self.until_ms.load(Ordering::Acquire).saturating_sub(self.lease_ms.load(Ordering::Acquire));
+        then_ms < renewed_ms + RENEWAL_FRESH_MS
+            && self.standing.get().is_some_and(|standing| standing.holds_at(then_ms))
     }
 
     /// The coordinator answered a message that was sent at `sent_ms`.

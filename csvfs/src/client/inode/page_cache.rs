@@ -1,0 +1,173 @@
+//! Whether the kernel's pages and size of one file can be trusted (decision 082). Pure.
+//!
+//! Pages are current while the attribute lease under which they were read lasts. A lease is named by its generation, which
+//! changes whenever any node changes the file.
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Seen {
+    #[default]
+    Nothing,
+    Only(u64),
+    Several,
+}
+
+impl Seen {
+    fn add(&mut self, value: Option<u64>) {
+        *self = match (*self, value) {
+            (Seen::Nothing, Some(new)) => Seen::Only(new),
+            (Seen::Only(old), Some(new)) if old == new => Seen::Only(old),
+            _ => Seen::Several,
+        };
+    }
+}
+
+/// This node's open handles of the file.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Handles {
+    pub(crate) all: u32,
+    /// Read-only and without `O_DIRECT`. These may read from the page cache.
+    pub(crate) buffered: u32,
+    pub(crate) writers: u32,
+    /// Open for reading and writing, which allows a writable mapping.
+    pub(crate) mappers: u32,
+}
+
+/// Whether a handle with these open flags may read from the page cache.
+pub(crate) fn is_buffered_reader(flags: u32) -> bool {
+    flags.cast_signed() & (libc::O_ACCMODE | libc::O_DIRECT) == libc::O_RDONLY
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct PageCache {
+    /// The leases under which pages have been read since the last drop.
+    leases: Seen,
+    /// The sizes that the kernel has been shown since the last refresh. It discards some replies, so it may have any of them.
+    sizes: Seen,
+    /// Refreshes in progress, and those of them that drop pages.
+    refreshes: u32,
+    drops: u32,
+    handles: Handles,
+}
+
+/// A refresh in progress: the kernel drops its attributes, and its pages if `drops_pages`, and then fetches the size.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct Refresh {
+    pub(crate) drops_pages: bool,
+}
+
+impl PageCache {
+    /// Nothing is known about what a previous csvfs has shown.
+    pub(crate) fn inherit(&mut self) {
+        (self.leases, self.sizes) = (Seen::Several, Seen::Several);
+    }
+
+    pub(crate) fn handles(&self) -> Handles {
+        self.handles
+    }
+
+    /// Counts a handle with these open flags: `by` is 1 when it is opened, and -1 when it is closed.
+    pub(crate) fn count(&mut self, flags: u32, by: i32) {
+        let access = flags.cast_signed() & libc::O_ACCMODE;
+        let Handles { all, buffered, writers, mappers } = &mut self.handles;
+        let kinds = [
+            (all, true),
+            (buffered, is_buffered_reader(flags)),
+            (writers, access != libc::O_RDONLY),
+            (mappers, access == libc::O_RDWR),
+        ];
+        for (count, _) in kinds.into_iter().filter(|(_, applies)| *applies) {
+            *count = count.saturating_add_signed(by);
+        }
+        // A write changes the kernel's size without a reply that shows it.
+        if access != libc::O_RDONLY {
+            self.sizes = Seen::Several;
+        }
+    }
+
+    /// Call this before the data of a page is read.
+    pub(crate) fn page_read(&mut self, lease: Option<u64>) {
+        self.leases.add(lease);
+    }
+
+    pub(crate) fn size_shown(&mut self, size: u64) {
+        self.sizes.add(Some(size));
+    }
+
+    pub(crate) fn has_pages(&self) -> bool {
+        self.leases != Seen::Nothing
+    }
+
+    /// True if every page is current under `lease`.
+    pub(crate) fn is_current(&self, lease: Option<u64>) -> bool {
+        self.drops == 0 && (!self.has_pages() || lease.is_some_and(|lease| self.leases == Seen::Only(lease)))
+    }
+
+    /// True if a read(2) that has just had the attributes validated may use the kernel's pages and size.
+    pub(crate) fn admits_read(&self, lease: Option<u64>) -> bool {
+        self.is_current(lease)
+            && self.refreshes == 0
+            && self.handles.writers == 0
+            && self.sizes != Seen::Several
+    }
+
+    pub(crate) fn begin_refresh(&mut self, lease: Option<u64>) -> Refresh {
+        let drops_pages = !self.is_current(lease);
+        if drops_pages {
+            (self.leases, self.drops) = (Seen::Nothing, self.drops + 1);
+        }
+        (self.sizes, self.refreshes) = (Seen::Nothing, self.refreshes + 1);
+        Refresh { drops_pages }
+    }
+
+    pub(crate) fn end_refresh(&mut self, Refresh { drops_pages }: Refresh, has_succeeded: bool) {
+        self.drops -= u32::from(drops_pages);
+        self.refreshes -= 1;
+        if !has_succeeded {
+            self.inherit();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_are_current_only_under_the_lease_of_their_read() {
+        let mut cache = PageCache::default();
+        assert!(cache.admits_read(None));
+        cache.page_read(Some(1));
+        assert_eq!([Some(1), Some(2), None].map(|lease| cache.admits_read(lease)), [true, false, false]);
+        cache.page_read(None);
+        assert!(!cache.admits_read(Some(1)));
+    }
+
+    #[test]
+    fn a_second_reader_does_not_rely_on_an_unfinished_drop() {
+        let mut cache = PageCache::default();
+        cache.page_read(Some(1));
+        let [first, second] = [(); 2].map(|()| cache.begin_refresh(Some(2)));
+        assert!(first.drops_pages && second.drops_pages);
+        cache.end_refresh(first, true);
+        cache.page_read(Some(2));
+        assert!(!cache.is_current(Some(2)));
+        cache.end_refresh(second, true);
+        assert!(cache.admits_read(Some(2)));
+    }
+
+    #[test]
+    fn a_new_size_needs_a_refresh_that_keeps_the_pages() {
+        let mut cache = PageCache::default();
+        cache.page_read(Some(1));
+        [5, 5, 6].into_iter().for_each(|size| cache.size_shown(size));
+        assert!(cache.is_current(Some(1)) && !cache.admits_read(Some(1)));
+        for has_succeeded in [true, false] {
+            let refresh = cache.begin_refresh(Some(1));
+            assert!(!refresh.drops_pages);
+            cache.size_shown(6);
+            cache.end_refresh(refresh, has_succeeded);
+            assert_eq!(cache.admits_read(Some(1)), has_succeeded);
+        }
+    }
+}
