@@ -102,7 +102,8 @@ impl Agent {
         flag(how.append, libc::O_APPEND);
         flag(how.direct, libc::O_DIRECT);
         let path = self.root.join(name);
-        let file = OpenOptions::new().read(true).write(true).mode(0o644).custom_flags(flags).open(path)?;
+        let file =
+            OpenOptions::new().read(true).write(!how.read_only).mode(0o644).custom_flags(flags).open(path)?;
         self.slots.insert(slot, file);
         Ok(Reply::Done)
     }
@@ -215,6 +216,7 @@ fn write_cells(mut file: &File, by: By, offset: u64, len: usize, stamp: Stamp) -
         By::Call if append => file.write(data)?,
         // One call, so that a short count shows.
         By::Call => file.write_at(data, offset)?,
+        By::Sendfile => return Err(io::ErrorKind::Unsupported.into()),
         By::Aio => aio::write(file, data, offset, PAGE_BYTES)?,
         By::Map => {
             let region = map(file, offset, len, libc::PROT_READ | libc::PROT_WRITE)?;
@@ -234,6 +236,15 @@ fn read_cells(file: &File, by: By, offset: u64, len: usize) -> io::Result<Reply>
     let data = &mut buffer[start..start + len];
     let got = match by {
         By::Call => read_into(file, offset, data)?,
+        By::Sendfile => {
+            let (copy, mut at) =
+                (File::from(rustix::fs::memfd_create("sent", rustix::fs::MemfdFlags::CLOEXEC)?), offset);
+            let mut sent = 0;
+            while let more @ 1.. = rustix::fs::sendfile(&copy, file, Some(&mut at), len - sent)? {
+                sent += more;
+            }
+            read_into(&copy, 0, &mut data[..sent])?
+        }
         By::Aio => aio::read(file, data, offset, PAGE_BYTES)?,
         By::Map => {
             let region = map(file, offset, len, libc::PROT_READ)?;

@@ -154,6 +154,7 @@ impl<N: Node> Driver<N> {
 
     fn choose_open(&mut self, slot: u32) -> Op {
         let how = How {
+            read_only: false,
             create: !self.rng.one_in(8),
             exclusive: self.rng.one_in(8),
             truncate: self.rng.one_in(10),

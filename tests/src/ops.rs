@@ -185,6 +185,8 @@ pub enum By {
     Aio,
     /// A shared mapping, which is written back before the answer.
     Map,
+    /// sendfile(2), only for reading.
+    Sendfile,
 }
 
 /// `SEEK_DATA` or `SEEK_HOLE`.
@@ -208,6 +210,8 @@ pub struct How {
     pub append: bool,
     /// O_DIRECT.
     pub direct: bool,
+    /// O_RDONLY instead of O_RDWR.
+    pub read_only: bool,
 }
 
 /// Kinds of fallocate.

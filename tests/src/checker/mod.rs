@@ -13,6 +13,7 @@ mod images;
 pub mod locks;
 pub mod log;
 pub mod oracle;
+mod plain;
 mod rounds;
 mod seats;
 mod sharing;

@@ -5,6 +5,7 @@ use super::guards::{self, GUARDED_CELLS, Guards, KINDS};
 use super::images;
 use super::log::Log;
 use super::oracle::Claim;
+use super::plain::{self, GROWING, REWRITTEN};
 use super::sharing::Sharing;
 use super::tails::{self, HEAD_CELLS, LOG_CELLS_MAX, SIZE_MAX, Tails};
 use super::ways::Ways;
@@ -27,9 +28,10 @@ const ALL_CELLS: u64 = 2 * LOG_CELLS_MAX;
 /// Longest region of one worker.
 const REGION_CELLS_MAX: u64 = 120;
 /// Workers of a node: most overwrite blocks, so that many writes are under way when something happens.
-const ROLES: u8 = 6;
+const ROLES: u8 = 7;
 const TAILS_ROLE: u8 = 3;
 const IMAGES_ROLE: u8 = 4;
+const PLAIN_ROLE: u8 = 5;
 /// More than there are files.
 const SYNC_TRIES: u32 = 200;
 /// Number of the first who only checks.
@@ -42,6 +44,7 @@ enum Load {
     Tails(Tails),
     Guards(Guards),
     Images { apart: bool },
+    Plain { apart: bool },
     Idle,
 }
 
@@ -75,12 +78,12 @@ impl<'a> Checker<'a> {
             }
             Ok(())
         };
-        let fixed = BLOCKS.into_iter().chain(GUARDED.map(|file| (file, GUARDED_CELLS)));
+        let fixed = BLOCKS.into_iter().chain(REWRITTEN).chain(GUARDED.map(|file| (file, GUARDED_CELLS)));
         for (file, cells) in fixed {
             make(&file_name(file), cells)?;
             shared.book().oracle.add(file, cells, cells);
         }
-        for file in TAILS.into_iter().chain(QUIET) {
+        for file in TAILS.into_iter().chain(QUIET).chain(GROWING) {
             make(&file_name(file), HEAD_CELLS)?;
             shared.book().oracle.add(file, HEAD_CELLS, SIZE_MAX);
         }
@@ -165,6 +168,7 @@ impl<'a> Checker<'a> {
                 Load::Tails(Tails { files, quiet: QUIET.to_vec(), log: own.is_none().then_some(LOG) })
             }
             IMAGES_ROLE => Load::Images { apart: own.is_some() },
+            PLAIN_ROLE => Load::Plain { apart: own.is_some() },
             _ if own.is_some() => Load::Idle,
             _ => {
                 let workers = ROLES * u8::try_from(self.nodes.len()).unwrap_or(1);
@@ -197,6 +201,13 @@ impl<'a> Checker<'a> {
         }
         for file in QUIET {
             claims[tails(self.rng.index(nodes))].push((file, HEAD_CELLS..SIZE_MAX));
+        }
+        let plain = REWRITTEN
+            .map(|(file, size)| (file, 0..size))
+            .into_iter()
+            .chain(GROWING.map(|file| (file, HEAD_CELLS..SIZE_MAX)));
+        for (number, claim) in plain.enumerate() {
+            claims[(turn + number) % nodes * usize::from(ROLES) + usize::from(PLAIN_ROLE)].push(claim);
         }
         for (node, images) in images::deal(&mut self.rng, nodes, apart).into_iter().enumerate() {
             claims[node * usize::from(ROLES) + usize::from(IMAGES_ROLE)] = images;
@@ -316,6 +327,7 @@ fn run(mut worker: Worker<'_>, mut load: Load) -> Result<()> {
             Load::Tails(load) => load.step(&mut worker)?,
             Load::Guards(load) => load.step(&mut worker)?,
             Load::Images { apart } => images::step(&mut worker, *apart)?,
+            Load::Plain { apart } => plain::step(&mut worker, *apart)?,
             Load::Idle => std::thread::sleep(Duration::from_millis(100)),
         }
     }
@@ -323,7 +335,8 @@ fn run(mut worker: Worker<'_>, mut load: Load) -> Result<()> {
 }
 
 fn share(mut worker: Worker<'_>, sharing: &mut Sharing<'_>) -> Result<()> {
-    let files: Vec<u32> = BLOCKS.iter().map(|(file, _)| *file).chain(TAILS).chain(IMAGES).collect();
+    let files: Vec<u32> =
+        BLOCKS.iter().map(|(file, _)| *file).chain(TAILS).chain(GROWING).chain(IMAGES).collect();
     while !worker.shared.is_over() {
         sharing.step(&mut worker, &files)?;
     }
@@ -343,7 +356,15 @@ fn sync_all(judge: &mut Worker<'_>) -> Result<()> {
 /// Reads everything and compares. The first one to do so after a round says how it is; the others have to see
 /// the same.
 fn check_all(judge: &mut Worker<'_>, first: bool) -> Result<()> {
-    let files = BLOCKS.iter().map(|(file, _)| *file).chain(TAILS).chain(QUIET).chain(GUARDED).chain(IMAGES);
+    let files = BLOCKS
+        .iter()
+        .chain(&REWRITTEN)
+        .map(|(file, _)| *file)
+        .chain(TAILS)
+        .chain(QUIET)
+        .chain(GROWING)
+        .chain(GUARDED)
+        .chain(IMAGES);
     for file in files {
         let reply = whole(judge, file)?;
         let mut book = judge.shared.book();

@@ -134,7 +134,13 @@ pub(super) fn leap(worker: &mut Worker<'_>, file: u32, size: u64) -> Result<()> 
     put(worker, file, (size + gap, len), size, false)
 }
 
-fn put(worker: &mut Worker<'_>, file: u32, (at, len): (u64, u64), size: u64, append: bool) -> Result<()> {
+pub(super) fn put(
+    worker: &mut Worker<'_>,
+    file: u32,
+    (at, len): (u64, u64),
+    size: u64,
+    append: bool,
+) -> Result<()> {
     let direct = !append && worker.rng.one_in(3) && worker.is_direct(at, len) && worker.ways.has(Way::Direct);
     let Some(slot) = worker.slot(file, direct, append)? else { return Ok(()) };
     let stamp = worker.stamp(file, at);
@@ -148,7 +154,7 @@ fn put(worker: &mut Worker<'_>, file: u32, (at, len): (u64, u64), size: u64, app
     Ok(())
 }
 
-fn set_size(worker: &mut Worker<'_>, file: u32) -> Result<()> {
+pub(super) fn set_size(worker: &mut Worker<'_>, file: u32) -> Result<()> {
     let Some(slot) = worker.slot(file, false, false)? else { return Ok(()) };
     let most = worker.shared.book().oracle.size_max(file);
     let certain = worker.shared.book().oracle.size(file).is_some();

@@ -5,6 +5,7 @@ use super::history::Moment;
 use super::locks::Locks;
 use super::log::Log;
 use super::oracle::{Change, Claim, Oracle};
+use super::plain::GROWING;
 use super::ways::Ways;
 use crate::aging::Extents;
 use crate::cells::Stamp;
@@ -20,6 +21,8 @@ use std::time::{Duration, Instant};
 const REVIVE_PAUSE: Duration = Duration::from_millis(300);
 /// No fault of the cluster: the network of a dead agent, a mount that is gone.
 const GONE: i32 = libc::ENOTCONN;
+/// Each file has a slot for each combination of `O_DIRECT` and `O_APPEND`, and then a read-only one.
+const SLOTS: u32 = 5;
 
 /// The numbers of the files that are aged guest disks.
 pub(super) const IMAGES: [u32; 2] = [41, 42];
@@ -250,9 +253,24 @@ impl<'a> Worker<'a> {
     /// # Errors
     /// As `call`.
     pub(super) fn slot(&mut self, file: u32, direct: bool, append: bool) -> anyhow::Result<Option<u32>> {
-        let slot = file * 4 + u32::from(direct) + 2 * u32::from(append);
+        let slot = file * SLOTS + u32::from(direct) + 2 * u32::from(append);
+        self.open_as(file, slot, How { direct, append, ..How::default() })
+    }
+
+    /// Closes all handles of a file. A loss that they would have reported is then unknown.
+    pub(super) fn close(&mut self, file: u32) -> anyhow::Result<()> {
+        for slot in file * SLOTS..(file + 1) * SLOTS {
+            if self.open.remove(&slot) {
+                let _excused = self.call(&Op::Close { slot })?;
+            }
+        }
+        let claims = Vec::from_iter(self.claims.iter().filter(|claim| claim.0 == file).cloned());
+        self.shared.book().oracle.doubt(&claims);
+        Ok(())
+    }
+
+    fn open_as(&mut self, file: u32, slot: u32, how: How) -> anyhow::Result<Option<u32>> {
         if !self.open.contains(&slot) {
-            let how = How { direct, append, ..How::default() };
             if self.call(&Op::Open { slot, name: file_name(file), how })?.is_err() {
                 return Ok(None);
             }
@@ -314,8 +332,26 @@ impl<'a> Worker<'a> {
         let start = at / sector * sector;
         let (at, cells) = (start, (at + cells - start).next_multiple_of(sector));
         let Some(slot) = self.slot(file, direct, false)? else { return Ok(()) };
+        self.check_read(file, (at, cells), by, |_| Ok(Some(slot))).with_context(|| format!("direct {direct}"))
+    }
+
+    /// As [`Worker::look`], through a read-only handle. The read counts from before the open, if one is needed.
+    pub(super) fn look_cached(&mut self, file: u32, cells: (u64, u64), by: By) -> anyhow::Result<()> {
+        let (slot, how) = ((file + 1) * SLOTS - 1, How { read_only: true, ..How::default() });
+        self.check_read(file, cells, by, |worker| worker.open_as(file, slot, how)).context("read-only")
+    }
+
+    fn check_read(
+        &mut self,
+        file: u32,
+        (at, cells): (u64, u64),
+        by: By,
+        open: impl FnOnce(&mut Self) -> anyhow::Result<Option<u32>>,
+    ) -> anyhow::Result<()> {
         let since = self.shared.book().oracle.begin_read();
-        let reply = self.call(&Op::ReadCells { slot, by, at, cells });
+        let reply = open(self).and_then(|slot| {
+            slot.map_or(Ok(Err(GONE)), |slot| self.call(&Op::ReadCells { slot, by, at, cells }))
+        });
         let mut book = self.shared.book();
         let checked = match &reply {
             Ok(Ok(Reply::Cells { bytes, runs })) => {
@@ -326,7 +362,7 @@ impl<'a> Worker<'a> {
         book.oracle.end_read(since);
         if let Err(wrong) = checked {
             let recent = book.oracle.recent(Some(file));
-            bail!("{} reads by {by:?}, direct {direct}: {wrong}\n{recent}", self.name());
+            bail!("{} reads by {by:?}: {wrong}\n{recent}", self.name());
         }
         reply.map(drop)
     }
@@ -336,9 +372,14 @@ impl<'a> Worker<'a> {
     /// # Errors
     /// As `call`.
     pub(super) fn sync(&mut self, file: u32) -> anyhow::Result<()> {
+        self.sync_through(file, false)
+    }
+
+    /// As [`Worker::sync`], with the handle that appends if `append`.
+    pub(super) fn sync_through(&mut self, file: u32, append: bool) -> anyhow::Result<()> {
         // A guest flushes with fdatasync, on the descriptor that it writes with.
         let is_image = IMAGES.contains(&file);
-        let Some(slot) = self.slot(file, is_image, false)? else { return Ok(()) };
+        let Some(slot) = self.slot(file, is_image, append)? else { return Ok(()) };
         let op = if is_image { Op::SyncData { slot } } else { Op::Sync { slot } };
         let since = self.shared.book().oracle.tick();
         let synced = self.call(&op)?.is_ok();
@@ -360,7 +401,10 @@ impl<'a> Worker<'a> {
     pub(super) fn end(mut self) -> anyhow::Result<()> {
         if self.seat.is_some() {
             let files: BTreeSet<u32> = self.claims.iter().map(|claim| claim.0).collect();
-            files.into_iter().try_for_each(|file| self.sync(file))?;
+            for file in files {
+                // A handle that is opened now may not hear of a loss that another one has been told of.
+                self.sync_through(file, GROWING.contains(&file))?;
+            }
         }
         if let Some(seat) = self.seat.take() {
             seat.leave();
