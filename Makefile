@@ -17,7 +17,7 @@ CARGO_TEST := $(CARGO) test $(if $(SUDO),--config 'target."cfg(unix)".runner="$(
 DOMAIN_TEST := $(CARGO) test --config 'target."cfg(unix)".runner="$(SUDO) $(CURDIR)/scripts/with-winbind-nss.sh"'
 
 .PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers bench-guests
-.PHONY: bench-workloads bench-size test-guest-image test-repeats test-release lab-deps lab-build
+.PHONY: bench-workloads bench-files bench-size test-guest-image test-repeats test-release lab-deps lab-build
 .PHONY: check test test-long suites test-build test-programs test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-operations test-backups test-outages test-vm test-hosts test-hosts-again test-trouble test-upgrade test-proxmox fuzz
 
 help:
@@ -57,8 +57,9 @@ help:
 	@echo "  make test-proxmox   Test the Proxmox VE plugin on lab volumes; needs PVE_STORAGE_SOURCE (see tests/proxmox/run)"
 	@echo "  make fuzz           Fuzz the message parsers and network listeners for FUZZ_SECONDS ($(FUZZ_SECONDS))"
 	@echo "Measure"
-	@echo "  make bench          Measure I/O and metadata performance; report in out/bench.html. Includes bench-workloads"
+	@echo "  make bench          Measure I/O and metadata performance; report in out/bench.html. Includes the next two"
 	@echo "  make bench-workloads Compare VM workloads with a local XFS and GlusterFS; ARGS=--help lists the options"
+	@echo "  make bench-files    Compare everyday file work with a local XFS and GlusterFS; also takes ARGS"
 	@echo "  make bench-size     Measure images with up to a million extents, and 300 open images; also takes ARGS"
 	@echo "  make bench-latency  Measure failover and migration times, and compare them with their limits"
 	@echo "  make bench-upload   Compare a 4 GiB upload through the API with a plain TLS server"
@@ -190,11 +191,13 @@ bench: lab-deps build
 	@scripts/deps.sh peers
 	@$(BENCH) io target/release
 	@$(BENCH) workloads target/release $(ARGS)
+	@$(BENCH) files target/release
 
 DEPS_workloads := peers
+DEPS_files := peers
 DEPS_balancer := unit services
 
-bench-workloads bench-size bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers: bench-%: lab-deps build
+bench-workloads bench-files bench-size bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers: bench-%: lab-deps build
 	@$(if $(DEPS_$*),scripts/deps.sh $(DEPS_$*))
 	@$(BENCH) $* target/release $(ARGS) $(if $(CASES),--cases $(CASES))
 

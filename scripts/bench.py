@@ -15,6 +15,7 @@ from benchlib import Failure, Result
 SUITES: dict[str, list[str]] = {
     "backups": [],
     "balancer": [],
+    "files": ["with-xfs.sh", "with-glusterfs.sh"],
     "io": ["with-xfs.sh"],
     "peers": ["with-xfs.sh", "with-glusterfs.sh"],
     "scale": [],
