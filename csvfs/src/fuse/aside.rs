@@ -30,9 +30,12 @@ const HANDLE_TYPE: i32 = 0x81;
 const LOOK_BYTES: usize = 16;
 /// A look, and one of the next three bytes.
 const JOB_BYTES: usize = 17;
-const DRAIN: u8 = 0;
+const HOLD: u8 = 0;
 const REFRESH_SIZE: u8 = 1;
 const REFRESH_PAGES: u8 = 2;
+/// One-byte messages about the file that is held open.
+const SYNC: u8 = 0;
+const RELEASE: u8 = 1;
 /// The kernel discards every size while a local truncation runs, which may wait for the coordinator.
 const SIZE_LIMIT: Duration = Duration::from_secs(120);
 const MESSAGE_BYTES_MAX: usize = 512;
@@ -78,10 +81,18 @@ impl Aside {
         self.ask(&name(nodeid, file));
     }
 
-    /// Makes the kernel write back and drop all pages of a file. Unlike [`Aside::drop_pages`], it also waits for writeback that
-    /// was already in flight, which Linux 6.12 does only in a sync.
-    pub(super) fn drain(&self, nodeid: u64, file: FileId) -> Option<bool> {
-        self.ask(&[&name(nodeid, file)[..], &[DRAIN]].concat())
+    /// Opens a file until [`Aside::release`]. The open also drops its pages.
+    pub(super) fn hold(&self, nodeid: u64, file: FileId) -> Option<bool> {
+        self.ask(&[&name(nodeid, file)[..], &[HOLD]].concat())
+    }
+
+    /// Waits for the held file's writeback that was in flight during a drop, which Linux 6.12 does only in a sync.
+    pub(super) fn sync(&self) -> Option<bool> {
+        self.ask(&[SYNC])
+    }
+
+    pub(super) fn release(&self) -> Option<bool> {
+        self.ask(&[RELEASE])
     }
 
     /// Makes the kernel drop a file's attributes, and its pages if `drops_pages`, and fetch its size.
@@ -122,7 +133,7 @@ impl Drop for Aside {
 pub(crate) fn run(original: &Path) -> Result<()> {
     let mount_point = MountPoint::from_original(original.to_owned());
     let (socket, device) = (std::io::stdin(), std::io::stdout());
-    let mut message = [0; MESSAGE_BYTES_MAX];
+    let (mut message, mut held) = ([0; MESSAGE_BYTES_MAX], None);
     loop {
         let (len, _) = recv(&socket, &mut message[..], RecvFlags::empty())?;
         let is_done = match len {
@@ -130,9 +141,12 @@ pub(crate) fn run(original: &Path) -> Result<()> {
             LOOK_BYTES => {
                 open(&mount_point.path(), &message, OFlags::PATH).is_ok_and(|file| fstat(file).is_ok())
             }
-            // The open drops the pages. A failed sync has waited all the same, and the application's own sync reports the error.
-            JOB_BYTES if message[LOOK_BYTES] == DRAIN => {
-                open(&mount_point.path(), &message, OFlags::RDONLY).map(fdatasync).is_ok()
+            // A failed sync has waited all the same, and the application's own sync reports the error.
+            1 if message[0] == SYNC => held.as_ref().map(fdatasync).is_some(),
+            1 => held.take().is_some(),
+            JOB_BYTES if message[LOOK_BYTES] == HOLD => {
+                held = open(&mount_point.path(), &message, OFlags::RDONLY).ok();
+                held.is_some()
             }
             JOB_BYTES => {
                 let nodeid = u64::from_ne_bytes(message[..8].try_into()?);

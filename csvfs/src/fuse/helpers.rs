@@ -3,8 +3,9 @@
 use super::aside::Aside;
 use super::device::Device;
 use crate::client::inode::Inode;
-use csv_types::ByteRange;
+use crate::client::open::page_rights::Drain;
 use csv_types::mount_point::MountPoint;
+use csv_types::{ByteRange, FileId};
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 
@@ -23,25 +24,23 @@ impl Helpers {
         Arc::new(Helpers { idle: Mutex::default(), mount_point, device: Arc::downgrade(device) })
     }
 
-    /// Returns true when the kernel has written back and dropped all pages of a file.
-    pub(super) fn drain(&self, inode: &Inode) -> bool {
-        // A file that has been removed may no longer open.
-        self.run(|aside| {
-            if aside.drain(inode.nodeid, inode.file)? {
-                Some(true)
-            } else {
-                aside.drop_pages(inode.nodeid, ByteRange::ALL).map(|_| true)
-            }
-        })
+    pub(super) fn drain(self: Arc<Self>, inode: &Inode) -> Box<dyn Drain> {
+        Box::new(FileDrain { helpers: self, nodeid: inode.nodeid, file: inode.file, holder: None })
     }
 
     /// Returns true when the kernel has dropped the file's pages, if `drops_pages`, and has a size that is newer than this call.
     pub(super) fn refresh(&self, inode: &Inode, drops_pages: bool) -> bool {
-        self.run(|aside| aside.refresh(inode.nodeid, inode.file, drops_pages))
+        let Some((has_succeeded, aside)) =
+            self.run(|aside| aside.refresh(inode.nodeid, inode.file, drops_pages))
+        else {
+            return false;
+        };
+        self.keep(aside);
+        has_succeeded
     }
 
     /// `job` returns `None` if its helper is gone, and then gets a new one.
-    fn run(&self, job: impl Fn(&Aside) -> Option<bool>) -> bool {
+    fn run(&self, job: impl Fn(&Aside) -> Option<bool>) -> Option<(bool, Aside)> {
         let idle = self.idle.lock().pop();
         let start = || {
             Aside::start(&self.mount_point, &*self.device.upgrade()?)
@@ -49,13 +48,45 @@ impl Helpers {
                 .ok()
         };
         let mut helpers = idle.into_iter().chain(std::iter::once_with(start).flatten());
-        let Some((has_succeeded, aside)) = helpers.find_map(|aside| Some((job(&aside)?, aside))) else {
-            return false;
-        };
+        helpers.find_map(|aside| Some((job(&aside)?, aside)))
+    }
+
+    fn keep(&self, aside: Aside) {
         let mut idle = self.idle.lock();
         if idle.len() < IDLE_MAX {
             idle.push(aside);
         }
-        has_succeeded
+    }
+}
+
+/// The file stays open between the attempts of a handover, because each open would drop all pages.
+struct FileDrain {
+    helpers: Arc<Helpers>,
+    nodeid: u64,
+    file: FileId,
+    holder: Option<Aside>,
+}
+
+impl Drain for FileDrain {
+    fn drain(&mut self, ranges: &[ByteRange]) -> bool {
+        let drop_ranges =
+            |aside: &Aside| ranges.iter().all(|range| aside.drop_pages(self.nodeid, *range).is_some());
+        if let Some(holder) = &self.holder {
+            return drop_ranges(holder) && holder.sync().is_some();
+        }
+        let Some((is_open, aside)) = self.helpers.run(|aside| aside.hold(self.nodeid, self.file)) else {
+            return false;
+        };
+        let aside = self.holder.insert(aside);
+        // A file that has been removed may no longer open.
+        if is_open { aside.sync().is_some() } else { drop_ranges(aside) }
+    }
+}
+
+impl Drop for FileDrain {
+    fn drop(&mut self) {
+        if let Some(aside) = self.holder.take().filter(|aside| aside.release().is_some()) {
+            self.helpers.keep(aside);
+        }
     }
 }

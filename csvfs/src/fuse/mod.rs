@@ -66,7 +66,7 @@ pub(crate) fn serve(device: Arc<Device>, client: Arc<VolumeClient>, hidden: Arc<
     });
     let helpers = Helpers::new(client.mount_point.clone(), &device);
     let weak = Arc::downgrade(&helpers);
-    client.page_rights.connect(move |inode| weak.upgrade().is_some_and(|helpers| helpers.drain(inode)));
+    client.page_rights.connect(move |inode| Some(weak.upgrade()?.drain(inode)));
     sizes::follow(&client, &aside);
     RequestLoop::new(device, client, hidden, helpers, fuser.clone()).run();
     fuser.drain();

@@ -8,9 +8,10 @@ use crate::client::VolumeClient;
 use crate::client::channel::Caller;
 use crate::client::data::WriteAt;
 use crate::client::inode::Inode;
-use crate::client::open::page_rights::Permit;
+use crate::client::open::page_rights::{PageRead, Permit};
 use csv_lun::AlignedBuf;
 use csv_sys::pool::Pool;
+use csv_types::ByteRange;
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -109,7 +110,9 @@ impl Slow {
                 }
             });
         };
-        self.client.page_rights.admit(&inode, Box::new(read));
+        self.client
+            .page_rights
+            .admit(&inode, PageRead { range: ByteRange::at(offset, len as u64), start: Box::new(read) });
     }
 
     /// Writes pages that programs have changed through a mapping.

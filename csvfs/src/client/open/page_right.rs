@@ -49,6 +49,10 @@ impl<R> PageRight<R> {
         self.phase == Phase::Locking
     }
 
+    pub(super) fn waiting(&self) -> &[R] {
+        &self.waiting
+    }
+
     /// `is_locked` is false if a reclaim has lost the lock.
     pub(super) fn read(&mut self, read: R, is_locked: bool) -> Action<R> {
         self.waiting.push(read);

@@ -11,7 +11,7 @@ use crate::client::state::Base;
 use crate::client::state::lease::SessionLease;
 use csv_proto::{self as proto, call::Op};
 use csv_sys::pool::Pool;
-use csv_types::FileId;
+use csv_types::{ByteRange, FileId};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::collections::HashMap;
@@ -31,9 +31,19 @@ const HANDOVERS_MAX: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct Permit(#[expect(dead_code, reason = "a handover waits for its drop")] Option<Sender<()>>);
 
-/// Starts a page read, or fails it. It must not block.
-pub(crate) type PageRead = Box<dyn FnOnce(Result<Permit, Errno>) + Send>;
-type Drain = Box<dyn Fn(&Inode) -> bool + Send + Sync>;
+pub(crate) struct PageRead {
+    pub(crate) range: ByteRange,
+    /// Starts the read, or fails it. It must not block.
+    pub(crate) start: Box<dyn FnOnce(Result<Permit, Errno>) + Send>,
+}
+
+/// Takes one file's pages from the kernel.
+pub(crate) trait Drain: Send {
+    /// Returns true when the kernel has written back and dropped at least the pages in `ranges`.
+    fn drain(&mut self, ranges: &[ByteRange]) -> bool;
+}
+
+type NewDrain = Box<dyn Fn(&Inode) -> Option<Box<dyn Drain>> + Send + Sync>;
 
 struct Entry {
     right: PageRight<PageRead>,
@@ -43,7 +53,7 @@ struct Entry {
 
 pub(crate) struct PageRights {
     entries: Mutex<HashMap<FileId, Entry>>,
-    drain: OnceLock<Drain>,
+    new_drain: OnceLock<NewDrain>,
     pool: Pool,
     chan: Arc<Channel>,
     lease: Arc<SessionLease>,
@@ -75,7 +85,7 @@ impl PageRights {
             entries: Mutex::new(
                 inherited.filter_map(|set| proto::file_id(set.file).ok()).map(held).collect(),
             ),
-            drain: OnceLock::new(),
+            new_drain: OnceLock::new(),
             pool: Pool::new("page-rights", HANDOVERS_MAX),
             chan: base.chan.clone(),
             lease: base.lease.clone(),
@@ -84,16 +94,18 @@ impl PageRights {
         })
     }
 
-    /// `drain` returns true when the kernel has written back and dropped all pages of a file.
-    pub(crate) fn connect(&self, drain: impl Fn(&Inode) -> bool + Send + Sync + 'static) {
-        self.drain.get_or_init(|| Box::new(drain));
+    pub(crate) fn connect(
+        &self,
+        new_drain: impl Fn(&Inode) -> Option<Box<dyn Drain>> + Send + Sync + 'static,
+    ) {
+        self.new_drain.get_or_init(|| Box::new(new_drain));
     }
 
     /// Runs `read` when the kernel may have pages of the file. All handles share them, so this holds for read-only ones too.
     /// The previous release's coordinator would never recall the right.
     pub(crate) fn admit(self: &Arc<Self>, inode: &Inode, read: PageRead) {
         if !inode.may_be_mapped() || !self.lease.has_delegations() {
-            return read(Ok(Permit::default()));
+            return (read.start)(Ok(Permit::default()));
         }
         self.step(inode.file, |right, is_locked| right.read(read, is_locked));
     }
@@ -150,8 +162,10 @@ impl PageRights {
         drop(entries);
         match action {
             Action::Nothing => {}
-            Action::Serve(reads) => reads.into_iter().for_each(|read| read(Ok(Permit(permit.clone())))),
-            Action::Fail(reads) => reads.into_iter().for_each(|read| read(Err(Errno::IO))),
+            Action::Serve(reads) => {
+                reads.into_iter().for_each(|read| (read.start)(Ok(Permit(permit.clone()))))
+            }
+            Action::Fail(reads) => reads.into_iter().for_each(|read| (read.start)(Err(Errno::IO))),
             Action::Lock => self.set(file, libc::F_WRLCK, |right, is_granted| right.answered(is_granted)),
             Action::Drain => return true,
             Action::Unlock => {
@@ -198,9 +212,9 @@ impl PageRights {
             let _answered = first_reads.recv();
             std::thread::sleep(HOLD_MIN);
         }
-        let mut patience = DRAIN_PATIENCE;
+        let (mut patience, mut drain) = (DRAIN_PATIENCE, None);
         loop {
-            let (is_drained, mut is_spoiled) = (self.drain_once(file, patience), false);
+            let (is_drained, mut is_spoiled) = (self.drain_once(file, &mut drain, patience), false);
             self.apply(file, |right, is_locked| {
                 is_spoiled = is_drained && right.is_spoiled();
                 if is_drained && !is_spoiled { right.drained() } else { right.drain_failed(is_locked) }
@@ -208,22 +222,33 @@ impl PageRights {
             if !is_spoiled {
                 return;
             }
-            // The reads that have waited end first. Otherwise the next drain would wait for their pages, and be spoiled again.
-            std::thread::sleep(HOLD_MIN);
             if !self.apply(file, |right, _| right.recalled()) {
                 return;
             }
+            // Applications that fault all the time come to rest, each in a read that the next drain leaves out.
+            std::thread::sleep(patience / 2);
             patience = DRAIN_PATIENCE_MAX.min(patience + DRAIN_PATIENCE);
         }
     }
 
-    fn drain_once(self: &Arc<Self>, file: FileId, patience: Duration) -> bool {
+    fn drain_once(
+        self: &Arc<Self>,
+        file: FileId,
+        drain: &mut Option<Box<dyn Drain>>,
+        patience: Duration,
+    ) -> bool {
         // A mapping keeps its handle open until its pages are written back, and the next open drops them.
         let mapped = self.inodes.by_file(file).filter(|_| !self.files.read_write_handles(file).is_empty());
         let Some(inode) = mapped else { return true };
+        *drain = drain.take().or_else(|| self.new_drain.get()?(&inode));
+        let Some(drain) = drain else { return false };
+        let entries = self.entries.lock();
+        let waiting = entries.get(&file).map_or(&[][..], |entry| entry.right.waiting());
+        let ranges = ranges_around(waiting.iter().map(|read| read.range).collect());
+        drop(entries);
         let (finish, finished) = channel();
         std::thread::scope(|scope| {
-            let drain = move || finish.send(self.drain.get().is_some_and(|drain| drain(&inode)));
+            let drain = move || finish.send(drain.drain(&ranges));
             let _counts_as_failed =
                 std::thread::Builder::new().name("page-drain".into()).spawn_scoped(scope, drain);
             loop {
@@ -233,5 +258,32 @@ impl PageRights {
                 }
             }
         })
+    }
+}
+
+/// The whole file except the pages of waiting reads. Those hold no data yet, and a drop would wait for them.
+fn ranges_around(mut reads: Vec<ByteRange>) -> Vec<ByteRange> {
+    reads.sort_unstable_by_key(|read| read.start);
+    let (mut ranges, mut start) = (Vec::new(), 0);
+    for read in reads {
+        ranges.extend((start < read.start).then(|| ByteRange::new(start, read.start)));
+        start = start.max(read.end);
+    }
+    ranges.push(ByteRange::new(start, ByteRange::ALL.end));
+    ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drain_leaves_out_only_the_waiting_reads() {
+        let ranges = |pairs: &[(u64, u64)]| {
+            Vec::from_iter(pairs.iter().map(|(start, end)| ByteRange::new(*start, *end)))
+        };
+        assert_eq!(ranges_around(vec![]), [ByteRange::ALL]);
+        let around = ranges_around(ranges(&[(8, 9), (0, 2), (4, 8), (5, 6)]));
+        assert_eq!(around, ranges(&[(2, 4), (9, ByteRange::ALL.end)]));
     }
 }
