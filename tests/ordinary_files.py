@@ -139,6 +139,38 @@ def publish_or_read(board, node):
     return stale
 
 
+def scan_or_publish(board, node):
+    """n3 rewrites a file. The others scan it through read-write handles, and count the reads that miss a finished write."""
+    finished, stale = shared_words(board), 0
+    scanned = os.open("published", os.O_RDWR)
+    for version in rounds(node, 1):
+        if node == "n3":
+            with open("published", "r+b") as file:
+                file.write(version.to_bytes(8, "little") * (1 << 12))
+            finished[0] = version
+            time.sleep(version % 4 / 100)
+            continue
+        for offset in range(0, 1 << 15, 512):
+            least = finished[0]
+            stale += int.from_bytes(os.pread(scanned, 512, offset)[:8], "little") < least
+    return stale
+
+
+def scan_own_writes():
+    """Each write is ahead of the scan, and must show in it."""
+    with open("own", "wb") as file:
+        file.write(bytes(8 << 20))
+    scanned, missed = os.open("own", os.O_RDWR), 0
+    for page in range(2000):
+        os.fstat(scanned)
+        missed += (os.pread(scanned, 4096, page << 12)[0] == 1) != (page % 100 == 60)
+        if page % 100 == 50:
+            with open("own", "r+b") if page % 200 == 50 else open(scanned, "r+b", closefd=False) as file:
+                os.pwrite(file.fileno(), b"\1", page + 10 << 12)
+                os.fsync(file)
+    return missed
+
+
 def read_until_told(board):
     """The words of the board are the least version, the order to stop, and the sign that reading has begun."""
     words, stale = shared_words(board), 0

@@ -146,6 +146,30 @@ fn cached_reads_miss_no_write_that_has_returned() -> Result<()> {
 }
 
 #[test]
+fn a_scan_through_a_writable_handle_reads_ahead_and_misses_no_write() -> Result<()> {
+    let lab = lab("scan")?;
+    call(&lab, "n1", "prepare")?;
+    for node in ["n1", "n2"] {
+        let missed = call(&lab, node, "scan_own_writes")?;
+        ensure!(missed == "0", "{node} missed {missed} of its own writes");
+    }
+    let reads_ahead = || {
+        let before = lab.state("n1")?.io.direct_reads;
+        sh(&lab, "n1", "dd bs=4k status=none of=/dev/null <>own")?;
+        Ok((lab.state("n1")?.io.direct_reads - before < 100).then_some(()))
+    };
+    wait::until("a scan of 2,048 pages in a few reads", DEADLINE, reads_ahead)?;
+    let board = lab.dir().join("board");
+    std::fs::write(&board, [0; 4096])?;
+    let stale = on_all_nodes(&lab, &format!("scan_or_publish {}", board.display()), || {
+        std::thread::sleep(Duration::from_secs(3));
+        Ok(())
+    })?;
+    ensure!(stale == 0, "{stale} reads were stale");
+    lab.finish()
+}
+
+#[test]
 fn a_fenced_node_reads_nothing_stale_from_its_cache() -> Result<()> {
     let lab = lab("fenced")?;
     call(&lab, "n1", "prepare")?;

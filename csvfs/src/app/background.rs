@@ -77,6 +77,7 @@ fn check_pages(app: &Arc<App>) {
 
 fn commit_files(app: &Arc<App>) {
     app.client.delegations.release_memory();
+    app.client.read_ahead.release_memory();
     let _continues_in_the_background = app.client.gatherer.send_all(JOB_STEP);
     app.client.syncer.commit_all();
     if app.client.blocks.bufs.release_if_idle(BUFFERS_IDLE_S) {

@@ -31,6 +31,7 @@ use crate::client::cache::delegations::Delegations;
 use crate::client::cache::kernel::KernelCache;
 use crate::client::cache::meta::MetaCache;
 use crate::client::cache::pages::CachedPages;
+use crate::client::cache::read_ahead::ReadAhead;
 use crate::client::channel::{Channel, Signal};
 use crate::client::data::{Gatherer, PageWriter, Reader, Services, Syncer, Writer};
 use crate::client::inode::InodeTable;
@@ -94,6 +95,7 @@ pub(crate) struct VolumeClient {
     pub(crate) pages: Arc<PageWriter>,
     pub(crate) page_rights: Arc<PageRights>,
     pub(crate) cached_pages: CachedPages,
+    pub(crate) read_ahead: ReadAhead,
     pub(crate) syncer: Arc<Syncer>,
     pub(crate) delegations: Arc<Delegations>,
     pub(crate) gatherer: Arc<Gatherer>,
@@ -172,6 +174,7 @@ impl VolumeClient {
             pages,
             page_rights,
             cached_pages,
+            read_ahead: ReadAhead::default(),
             syncer,
             delegations,
             gatherer,

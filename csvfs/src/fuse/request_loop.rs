@@ -530,6 +530,8 @@ impl RequestLoop {
                 let caller = Caller { handle: io.handle, ..caller(header) };
                 return self.slow.read_pages(caller, inode, io.offset, io.size as usize);
             }
+        } else if self.slow.read_ahead(header, io, &inode) {
+            return;
         }
         match self.hot_read(header, io, &inode) {
             Some(hot) => self.deferred = Some(hot),

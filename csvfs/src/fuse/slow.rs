@@ -1,20 +1,25 @@
 //! The blocking way of a read or write: a thread of a pool looks at mode and layout, waits for what there is to wait
 //! for, and answers.
 
-use super::abi::IoIn;
+use super::abi::{InHeader, IoIn};
 use super::device::Device;
+use super::hot;
 use super::waiting::Waiting;
 use crate::client::VolumeClient;
+use crate::client::cache::read_ahead::{Plan, READ_BYTES_MAX, Window};
 use crate::client::channel::Caller;
 use crate::client::data::WriteAt;
 use crate::client::inode::Inode;
 use crate::client::open::page_rights::{PageRead, Permit};
+use bytes::Bytes;
+use csv_layout::Access;
 use csv_lun::AlignedBuf;
 use csv_sys::pool::Pool;
 use csv_types::ByteRange;
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 /// See the module.
 #[derive(Debug, Clone)]
@@ -82,6 +87,47 @@ impl Slow {
                 Err(errno) => slow.device.error(caller.request, errno),
             }
         });
+    }
+
+    /// Returns true if it has taken a small read, which it answers from a larger one.
+    pub(super) fn read_ahead(&self, header: &InHeader, io: IoIn, inode: &Arc<Inode>) -> bool {
+        if io.open_flags.cast_signed() & libc::O_DIRECT != 0 || io.size > READ_BYTES_MAX {
+            return false;
+        }
+        let (client, caller) = (&self.client, Caller { handle: io.handle, ..hot::caller(header) });
+        let lease = || {
+            let is_guest = client.chan.guests.get(io.handle).is_some_and(|candidate| candidate.is_guest);
+            // This node's own writes under a layout do not end its lease at once.
+            let may_write = || inode.io.lock().cache.held().iter().any(|grant| grant.access != Access::Read);
+            let is_usable =
+                !is_guest && client.modes.is_direct() && client.attrs.trusts_pages() && !may_write();
+            is_usable.then(|| client.attrs.generation(inode)).flatten()
+        };
+        let (offset, asked) = (io.offset, io.size as usize);
+        match client.read_ahead.plan(inode.file, ByteRange::at(offset, io.size.into()), lease) {
+            Plan::Pass => return false,
+            Plan::Hit(data) => self.device.reply(caller.request, &data),
+            Plan::Fetch { lease, len } => {
+                let (slow, inode) = (self.clone(), inode.clone());
+                self.pool.run(move || {
+                    let (Slow { client, device, waiting, .. }, began) = (&slow, Instant::now());
+                    let read = || client.reader.read(caller, &inode, offset, len).map(Bytes::from);
+                    let data = waiting.during(caller, inode.file, read);
+                    client
+                        .read_ahead
+                        .fetched(inode.file, data.clone().ok().map(|data| Window { lease, offset, data }));
+                    match data {
+                        Ok(data) => device.reply(caller.request, &data[..asked.min(data.len())]),
+                        // The bad block may lie beyond the bytes that were asked for.
+                        Err(Errno::IO) if began.elapsed() < client.op_timeout => {
+                            slow.read(caller, inode, offset, asked)
+                        }
+                        Err(errno) => device.error(caller.request, errno),
+                    }
+                });
+            }
+        }
+        true
     }
 
     pub(super) fn syncfs(&self, caller: Caller) {

@@ -9,3 +9,4 @@ pub(crate) mod kernel_names;
 mod listings;
 pub(crate) mod meta;
 pub(crate) mod pages;
+pub(crate) mod read_ahead;

@@ -269,7 +269,11 @@ impl LayoutClient {
         self.maps.remove(inode);
         let mut returns = Vec::new();
         let mut io = inode.io.lock();
-        io.cache.invalidate_all(&mut returns);
+        if io.cache.seen_seq() == 0 && io.cache.is_empty() && !io.has_uncommitted() {
+            self.meta.changed(inode.file);
+        } else {
+            io.cache.invalidate_all(&mut returns);
+        }
         self.send_returns(inode.file, &mut io, &returns);
         io.appended = 0;
         io.note(&self.restart_file, inode.file);
