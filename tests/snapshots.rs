@@ -251,6 +251,16 @@ fn a_running_vm_is_snapshotted_cloned_and_restored() -> anyhow::Result<()> {
     let schedule = "csvctl snapshot schedule set daily --vm a --every 1d --keep 2";
     refused(&lab, "n1", &format!("{schedule} --replicate-to Volume1"), "another volume")?;
     sh(&lab, "n1", schedule)?;
+    let edits = ["hourly", "daily", "weekly"]
+        .map(|period| format!("csvctl snapshot schedule set daily --keep-{period} 3 &"));
+    sh(
+        &lab,
+        "n2",
+        &format!("{} wait; csvctl snapshot schedule set daily --unset keep-daily", edits.concat()),
+    )?;
+    let spec = &json(&lab, "n2", "snapshot schedule list")?[0]["spec"];
+    let counts = ["keep", "keep_hourly", "keep_daily", "keep_weekly"].map(|count| spec[count].as_u64());
+    ensure!(counts == [Some(2), Some(3), None, Some(3)] && spec["vm"] == "a", "the edits have left {spec}");
     wait::until("the schedule's first snapshot", DEADLINE, || {
         let schedules = json(&lab, "n2", "snapshot schedule list")?;
         ensure!(schedules[0]["last_unix_ms"].is_u64(), "{schedules}");

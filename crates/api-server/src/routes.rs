@@ -379,6 +379,13 @@ fn of_snapshots(router: &mut Router) {
         create_or_change("PUT /v1/snapshot-schedules/{name}", "Create or replace a schedule."),
         schedules::put,
     );
+    router.change(
+        create_or_change(
+            "PATCH /v1/snapshot-schedules/{name}",
+            "Create a schedule, or change some of its settings.",
+        ),
+        schedules::patch,
+    );
     router.at_once(
         administer("DELETE /v1/snapshot-schedules/{name}", "Remove a schedule; keep its snapshots."),
         schedules::remove,
@@ -503,6 +510,10 @@ fn of_people(router: &mut Router) {
     router.change(administer("PUT /v1/web", "Change the API and console settings."), access::put_web);
     router.one(administer("GET /v1/notifications", "Get the alert recipients."), watch::notifications);
     router.change(administer("PUT /v1/notifications", "Set the alert recipients."), watch::put_notifications);
+    router.change(
+        administer("PATCH /v1/notifications", "Change some alert recipients."),
+        watch::patch_notifications,
+    );
     router.order(
         administer("POST /v1/notifications/test", "Send a test notification."),
         watch::test_notifications,

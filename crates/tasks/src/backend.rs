@@ -151,6 +151,15 @@ impl dyn Backend {
         (self.property(key) != value).then(|| Command::Property { key: key.to_owned(), value })
     }
 
+    /// Stores a value that was computed from `db`. It fails with 412 if the property has changed since.
+    pub fn replace(&self, db: &ClusterDb, key: &str, value: &impl Serialize) -> Result<bool> {
+        let value = serde_json::to_string(value).ok();
+        if db.properties.get(key) == value.as_ref() {
+            return Ok(false);
+        }
+        self.order(db.replace_property(key, value))
+    }
+
     pub fn store(&self, key: &str, value: &impl Serialize) -> Result<bool> {
         self.to_store(key, value).map_or(Ok(false), |command| self.order(command))
     }

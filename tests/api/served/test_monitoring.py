@@ -69,7 +69,10 @@ def test_a_redirected_volume_is_told_by_mail_and_webhook(web):
     Controller(inbox, hostname=here, port=25, server_hostname="mail", ready_timeout=60).start()
     threading.Thread(target=make_server(here, 80, inbox.webhook).serve_forever, daemon=True).start()
     mail = ["--smtp", f"smtp://{here}", "--from", "cluster@example.org", "--to", "storage@example.org"]
-    ctl("alert", "notify", *mail, "--webhook", f"http://{here}/hook", "--redirected-after-s", "1")
+    ctl("alert", "notify", *mail, "--webhook", f"http://{here}/old", "--redirected-after-s", "1")
+    ctl("alert", "notify", "--unset", "webhook")
+    assert json.loads(ctl("alert", "notify"))["webhook"] is None
+    ctl("alert", "notify", "--webhook", f"http://{here}/hook")
     ctl("alert", "test")
     assert "test" in [alert["kind"] for alert in inbox.alerts]
     until(lambda: any("n3 (it has no path to the LUN)" in mail for mail in inbox.mails))

@@ -283,7 +283,7 @@ pub struct VmClone {
     pub snapshot: Option<String>,
 }
 
-/// A PUT replaces the whole schedule. It needs one of `paths`, `vm`, `vms`, `all_vms` and `proxmox_guests`.
+/// A PUT replaces the whole schedule, and a PATCH edits it. It needs one of `paths`, `vm`, `vms`, `all_vms` and `proxmox_guests`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ScheduleSpec {

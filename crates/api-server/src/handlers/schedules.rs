@@ -3,7 +3,7 @@
 use crate::call::Call;
 use crate::{Result, names};
 use csv_api_client::model::ProblemKind;
-use csv_api_client::model::{Change, Problem, Retention, Schedule, ScheduleSpec};
+use csv_api_client::model::{Change, Patch, Problem, Retention, Schedule, ScheduleSpec};
 use csv_cluster::db::{ClusterDb, Command, OWNERS_LEVEL, Refused};
 use csv_file_helper::replication::Destination;
 use csv_tasks::kinds::back_up_vm::check_full_every;
@@ -15,6 +15,8 @@ use csv_tasks::{backups, retention, volumes};
 use csv_types::snapshot::{SNAPSHOTS_MAX, check_name};
 use std::collections::BTreeSet;
 
+/// A schedule has one of these fields.
+const SOURCES: [&str; 5] = ["paths", "vm", "vms", "all_vms", "proxmox_guests"];
 const SCHEDULES_MAX: usize = 256;
 const EVERY_S_MIN: u32 = 10;
 const DAY_S: u32 = 86_400;
@@ -103,12 +105,6 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
         return Err(crate::refusal(Refused::FeatureLevel { needed: OWNERS_LEVEL, level: db.feature_level }));
     }
     spec.backup_to = spec.backup_to.as_ref().map(|typed| backups::directory(typed)).transpose()?;
-    spec.vms = Vec::from_iter(
-        spec.vms
-            .iter()
-            .map(|name| Ok(names::machine(db, name).map_err(Problem::invalid)?.name.clone()))
-            .collect::<Result<BTreeSet<_>>>()?,
-    );
     spec.proxmox_guests.sort_unstable();
     spec.proxmox_guests.dedup();
     let paths = match &spec.vm {
@@ -153,14 +149,85 @@ fn check_room(schedules: usize) -> Result<()> {
     Err(Problem::conflict(format!("the cluster already has {SCHEDULES_MAX} schedules")))
 }
 
-pub(crate) fn put(call: &Call, mut spec: ScheduleSpec) -> Result<Change> {
-    let (node, db, name) = (call.node(), call.node().fresh_db()?, call.name());
-    check(call, &db, &mut spec)?;
-    let before = Plan::named(&db, name).map(|plan| plan.definition);
+pub(crate) fn put(call: &Call, spec: ScheduleSpec) -> Result<Change> {
+    save(call, &*call.node().fresh_db()?, spec, false)
+}
+
+pub(crate) fn patch(call: &Call, patch: Patch) -> Result<Change> {
+    let db = call.node().fresh_db()?;
+    let before = Plan::named(&db, call.name()).map(|plan| plan.definition.spec);
+    let keeps_source = before.is_some() && !SOURCES.iter().any(|field| patch.0.contains_key(*field));
+    save(call, &db, patched(before, patch)?, keeps_source)
+}
+
+/// A setting that the patch replaces or makes pointless is cleared with it.
+fn patched(before: Option<ScheduleSpec>, mut patch: Patch) -> Result<ScheduleSpec> {
+    let is_new = before.is_none();
+    let mut base = before.unwrap_or_default();
+    if SOURCES.iter().any(|field| patch.sets(field)) {
+        (base.paths, base.vm, base.vms, base.all_vms, base.proxmox_guests) = Default::default();
+    }
+    if patch.sets("at") || patch.sets("every_s") {
+        (base.at, base.every_s) = (None, 0);
+    }
+    let apply = |patch: &Patch| patch.apply(&base).map_err(Problem::invalid);
+    let spec = apply(&patch)?;
+    let (has_replicas, has_backups) = (spec.replicate_to.is_some(), spec.backup_to.is_some());
+    for (field, has_use, needs) in [
+        ("keep_replicas", has_replicas, "a destination for replicas"),
+        ("keep_backups", has_backups, "a directory for backups"),
+        ("full_every", has_backups, "a directory for backups"),
+        ("verify_every_s", has_replicas || has_backups, "replicas or backups"),
+        (
+            "verify_mibps",
+            (has_replicas || has_backups) && spec.verify_every_s.is_some(),
+            "an interval for verification",
+        ),
+    ] {
+        match (has_use, patch.sets(field)) {
+            (true, _) => {}
+            (false, true) => {
+                return Err(Problem::invalid(format!("{} needs {needs}", field.replace('_', " "))));
+            }
+            (false, false) => patch.clear(field),
+        }
+    }
+    let mut spec = apply(&patch)?;
+    if is_new && !patch.sets("keep") {
+        // With counts for all its other copies, a schedule needs only its newest snapshot.
+        let is_counted =
+            (has_replicas, has_backups) == (spec.keep_replicas.is_some(), spec.keep_backups.is_some());
+        if spec.retention().total() == 0 && !(is_counted && (has_replicas || has_backups)) {
+            return Err(Problem::invalid(
+                "a new schedule needs the number of snapshots to keep, or a count for periods such as days",
+            ));
+        }
+        spec.keep = 1;
+    }
+    if is_new && spec.every_s == 0 && spec.at.is_none() {
+        return Err(Problem::invalid("a new schedule needs an interval or a time of day"));
+    }
+    Ok(spec)
+}
+
+/// With `keeps_source`, it stays with the same VMs, also if one was removed or another has taken its name.
+fn save(call: &Call, db: &ClusterDb, mut spec: ScheduleSpec, keeps_source: bool) -> Result<Change> {
+    let (node, name) = (call.node(), call.name());
+    check(call, db, &mut spec)?;
+    let before = Plan::named(db, name).map(|plan| plan.definition);
+    let (vm_id, vm_ids) = match before.as_ref().filter(|_| keeps_source) {
+        Some(before) => (before.vm_id, before.vm_ids.clone()),
+        None => {
+            let named = |name: &String| Ok(names::machine(db, name).map_err(Problem::invalid)?.name.clone());
+            spec.vms = Vec::from_iter(spec.vms.iter().map(named).collect::<Result<BTreeSet<_>>>()?);
+            let vm_id = spec.vm.as_ref().and_then(|name| db.resources.get(name)).and_then(|vm| vm.id);
+            (vm_id, spec.vms.iter().map(|name| db.vm_id(&db.resources[name])).collect())
+        }
+    };
     match (call.exists()?, &before) {
         (Some(false), Some(_)) => return Err(Problem::conflict(format!("schedule {name} already exists"))),
         (Some(true), None) => return Err(Problem::not_found(format!("there is no schedule {name:?}"))),
-        (_, None) => check_room(Plan::all(&db).len())?,
+        (_, None) => check_room(Plan::all(db).len())?,
         _ => {}
     }
     // An earlier release would drop the ID when it edits the schedule.
@@ -172,12 +239,10 @@ pub(crate) fn put(call: &Call, mut spec: ScheduleSpec) -> Result<Change> {
             (&before.spec.replicate_to, &before.spec.backup_to) == (&spec.replicate_to, &spec.backup_to)
         })
         .map(|before| before.since_unix_ms);
-    let vm_id = spec.vm.as_ref().and_then(|name| db.resources.get(name)).and_then(|vm| vm.id);
-    let vm_ids = spec.vms.iter().map(|name| db.vm_id(&db.resources[name])).collect();
     let definition =
         Definition { id, vm_id, vm_ids, spec, since_unix_ms: since.unwrap_or(node.view()?.now_unix_ms) };
     node.store(IN_USE_KEY, &true)?;
-    Ok(node.store(&keys(name)[0], &definition)?.into())
+    Ok(node.replace(db, &keys(name)[0], &definition)?.into())
 }
 
 /// Its snapshots are kept.
@@ -193,6 +258,41 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
+
+    fn edit(before: Option<&ScheduleSpec>, patch: Value) -> std::result::Result<ScheduleSpec, String> {
+        patched(before.cloned(), serde_json::from_value(patch).unwrap()).map_err(|problem| problem.detail)
+    }
+
+    #[test]
+    fn an_edit_changes_only_what_it_names() {
+        let new = json!({ "all_vms": true, "at": "02:30", "keep": 30, "backup_to": "/b", "full_every": 7, "verify_every_s": 60 });
+        let old = edit(None, new).unwrap();
+        let after = |patch| edit(Some(&old), patch);
+        assert_eq!(after(json!({})), Ok(old.clone()));
+        assert_eq!(
+            after(json!({ "keep_weekly": 8 })),
+            Ok(ScheduleSpec { keep_weekly: Some(8), ..old.clone() })
+        );
+        let other =
+            ScheduleSpec { vm: Some("a".into()), all_vms: None, at: None, every_s: 60, ..old.clone() };
+        assert_eq!(after(json!({ "vm": "a", "every_s": 60 })), Ok(other));
+        let plain = ScheduleSpec { backup_to: None, full_every: None, verify_every_s: None, ..old.clone() };
+        assert_eq!(after(json!({ "backup_to": null })), Ok(plain));
+        assert!(after(json!({ "backup_too": null })).unwrap_err().contains("backup_too"));
+        assert!(after(json!({ "keep": null })).unwrap_err().contains("keep"));
+        assert!(after(json!({ "keep_replicas": { "keep": 2 } })).unwrap_err().contains("destination"));
+    }
+
+    #[test]
+    fn a_new_schedule_needs_a_time_and_counts_for_all_its_copies() {
+        let keep = |patch| edit(None, patch).map(|spec| spec.keep);
+        assert_eq!(keep(json!({ "every_s": 60, "keep_daily": 7 })), Ok(1));
+        assert_eq!(keep(json!({ "every_s": 60, "backup_to": "/b", "keep_backups": { "keep": 9 } })), Ok(1));
+        assert!(keep(json!({ "every_s": 60, "backup_to": "/b" })).unwrap_err().contains("to keep"));
+        assert!(keep(json!({ "every_s": 60 })).unwrap_err().contains("to keep"));
+        assert!(keep(json!({ "keep": 3 })).unwrap_err().contains("interval"));
+    }
 
     #[test]
     fn settings_beyond_their_limits_are_refused() {

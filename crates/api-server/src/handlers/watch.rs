@@ -4,10 +4,10 @@ use crate::call::{Call, NOTIFICATIONS_KEY};
 use crate::notify::{Way, notice};
 use crate::{Result, metrics};
 use axum::response::{IntoResponse, Response, sse};
-use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{
     Alert, AlertKind, Awaited, Change, Event, EventFilter, Notifications, Problem, Severity, Task,
 };
+use csv_api_client::model::{Patch, ProblemKind};
 use csv_cluster::db::{self, ClusterDb, EventKind, Level};
 use csv_tasks::runner::Job;
 use csv_tasks::{LOOK_EVERY, tasks, watching};
@@ -143,10 +143,25 @@ pub(crate) fn notifications(call: &Call) -> Result<Notifications> {
 }
 
 pub(crate) fn put_notifications(call: &Call, to: Notifications) -> Result<Change> {
-    let to = crate::recipients::checked(to)?;
-    call.node().fresh_db()?;
-    let to = crate::recipients::with_stored_password(to, &call.api.notifications())?;
-    Ok((to != call.api.notifications() && call.node().store(NOTIFICATIONS_KEY, &to)?).into())
+    edit_notifications(call, |_| Ok(to))
+}
+
+pub(crate) fn patch_notifications(call: &Call, patch: Patch) -> Result<Change> {
+    edit_notifications(call, |stored| patch.apply(stored).map_err(Problem::invalid))
+}
+
+fn edit_notifications(
+    call: &Call,
+    edit: impl FnOnce(&Notifications) -> Result<Notifications>,
+) -> Result<Change> {
+    let db = call.node().fresh_db()?;
+    let stored = db
+        .properties
+        .get(NOTIFICATIONS_KEY)
+        .and_then(|json| serde_json::from_str(json).ok())
+        .unwrap_or_default();
+    let to = crate::recipients::with_stored_password(crate::recipients::checked(edit(&stored)?)?, &stored)?;
+    Ok((to != stored && call.node().replace(&db, NOTIFICATIONS_KEY, &to)?).into())
 }
 
 pub(crate) fn test_notifications(call: &Call) -> Result<Change> {

@@ -5,17 +5,32 @@ use crate::args::duration_text;
 use crate::backup::KeepArgs;
 use crate::output::{dash, since};
 use anyhow::{Result, ensure};
-use csv_api_client::model::{Retention, Schedule, ScheduleSpec};
+use csv_api_client::model::{Patch, Retention, Schedule, ScheduleSpec};
 use csv_types::input::Unit;
 use std::path::PathBuf;
 
 const COLLECTION: &str = "snapshot-schedules";
+const OPTIONAL: [&str; 13] = [
+    "keep-hourly",
+    "keep-daily",
+    "keep-weekly",
+    "keep-monthly",
+    "keep-yearly",
+    "time-zone",
+    "keep-replicas",
+    "keep-backups",
+    "replicate-to",
+    "backup-to",
+    "full-every",
+    "verify-every",
+    "verify-mibps",
+];
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum ScheduleCommand {
     /// List the schedules, with their last snapshot and the state of their replica.
     List,
-    /// Create a schedule, or replace all its settings. It takes its first snapshot immediately.
+    /// Create a schedule, which takes its first snapshot immediately, or change the settings that you name.
     Set(Box<SetArgs>),
     /// Remove a schedule. Its snapshots are kept.
     #[command(visible_alias = "delete")]
@@ -26,12 +41,11 @@ pub(crate) enum ScheduleCommand {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(mut_arg("keep", |keep| keep.required_unless_present_any(["keep_hourly", "keep_daily", "keep_weekly", "keep_monthly", "keep_yearly", "keep_replicas", "keep_backups"])))]
 pub(crate) struct SetArgs {
     /// Name of the schedule. Its snapshots are named after it and the time.
     name: String,
     /// Files and directories to take snapshots of.
-    #[arg(value_name = "PATH", group = "of", required_unless_present_any = ["vm", "vms", "all_vms", "proxmox_guests"])]
+    #[arg(value_name = "PATH", group = "of")]
     paths: Vec<PathBuf>,
     /// Take snapshots of this VM instead.
     #[arg(long, group = "of")]
@@ -46,7 +60,7 @@ pub(crate) struct SetArgs {
     #[arg(long, value_name = "ID,...", value_delimiter = ',', group = "of")]
     proxmox_guests: Vec<u32>,
     /// Interval, such as 15min, 1h or 1d.
-    #[arg(long, value_name = "TIME", value_parser = Unit::Seconds.parser::<u32>(), required_unless_present = "at")]
+    #[arg(long, value_name = "TIME", value_parser = Unit::Seconds.parser::<u32>())]
     every: Option<u32>,
     /// Run daily at this time instead, such as 02:30.
     #[arg(long, value_name = "HH:MM", conflicts_with = "every")]
@@ -55,10 +69,10 @@ pub(crate) struct SetArgs {
     #[command(flatten)]
     keep: KeepArgs,
     /// Counts for the replicas, such as 8 or 8,daily=7.
-    #[arg(long, value_name = "COUNTS", requires = "replicate_to", value_parser = counts)]
+    #[arg(long, value_name = "COUNTS", value_parser = counts)]
     keep_replicas: Option<Retention>,
     /// Counts for the backups, such as 30 or daily=7,weekly=4,monthly=12,yearly=3.
-    #[arg(long, value_name = "COUNTS", requires = "backup_to", value_parser = counts)]
+    #[arg(long, value_name = "COUNTS", value_parser = counts)]
     keep_backups: Option<Retention>,
     /// Replicate each snapshot to a volume of this cluster, or through SSH to one of another.
     #[arg(long, value_name = "[HOST:]VOLUME")]
@@ -67,14 +81,17 @@ pub(crate) struct SetArgs {
     #[arg(long, value_name = "DIR")]
     backup_to: Option<PathBuf>,
     /// Begin a new chain after this many backups [default: 30].
-    #[arg(long, value_name = "COUNT", requires = "backup_to")]
+    #[arg(long, value_name = "COUNT")]
     full_every: Option<u32>,
     /// Verify the newest replica and backup this often, such as 7d.
     #[arg(long, value_name = "TIME", value_parser = Unit::Seconds.parser::<u32>())]
     verify_every: Option<u32>,
     /// Limit the rate of that, in MiB/s; 0 is no limit [default: 100].
-    #[arg(long, value_name = "RATE", requires = "verify_every")]
+    #[arg(long, value_name = "RATE")]
     verify_mibps: Option<u32>,
+    /// Remove the setting of this option, such as backup-to; may be repeated.
+    #[arg(long, value_name = "OPTION", value_parser = OPTIONAL)]
+    unset: Vec<String>,
 }
 
 fn counts(text: &str) -> Result<Retention, String> {
@@ -111,13 +128,7 @@ fn counts_text(rules: &Retention) -> String {
 }
 
 fn set(api: &Api, args: SetArgs) -> Result<()> {
-    let own =
-        [(args.replicate_to.is_some(), &args.keep_replicas), (args.backup_to.is_some(), &args.keep_backups)];
-    // With counts for all its other copies, a schedule needs only its newest snapshot.
-    let needs_counts = own.iter().all(|(is_made, _)| !is_made)
-        || own.iter().any(|(is_made, rules)| *is_made && rules.is_none());
-    let keep = if needs_counts { args.keep.required()?.keep } else { args.keep.keep.unwrap_or(1) };
-    let KeepArgs { keep_hourly, keep_daily, keep_weekly, keep_monthly, keep_yearly, time_zone, .. } =
+    let KeepArgs { keep, keep_hourly, keep_daily, keep_weekly, keep_monthly, keep_yearly, time_zone } =
         args.keep;
     let spec = ScheduleSpec {
         paths: super::real_paths(api, &args.paths)?,
@@ -128,7 +139,7 @@ fn set(api: &Api, args: SetArgs) -> Result<()> {
         every_s: args.every.unwrap_or(0),
         at: args.at,
         time_zone,
-        keep,
+        keep: keep.unwrap_or(0),
         keep_hourly,
         keep_daily,
         keep_weekly,
@@ -142,7 +153,17 @@ fn set(api: &Api, args: SetArgs) -> Result<()> {
         verify_every_s: args.verify_every,
         verify_mibps: args.verify_mibps,
     };
-    api.order("PUT", &path(COLLECTION, &args.name, ""), &spec).map(drop)
+    let mut patch = Patch::of(&spec);
+    for (field, given) in [("keep", keep), ("every_s", args.every)] {
+        patch.0.retain(|name, _| name != field || given.is_some());
+    }
+    for option in args.unset {
+        let field =
+            if option == "verify-every" { "verify_every_s".to_owned() } else { option.replace('-', "_") };
+        ensure!(!patch.sets(&field), "--{option} is both set and unset");
+        patch.clear(&field);
+    }
+    api.order("PATCH", &path(COLLECTION, &args.name, ""), &patch).map(drop)
 }
 
 pub(super) fn run(command: ScheduleCommand, api: &Api) -> Result<()> {
