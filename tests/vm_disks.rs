@@ -234,6 +234,13 @@ fn disks_change_and_move_under_a_guest() -> anyhow::Result<()> {
     rig.ctl(&format!("vm stop {VM} --save"))?;
     ensure!(rig.ctl(&format!("vm limit-disk {VM} disk --iops 5000"))?["pending"] == true);
     rig.ctl(&format!("vm start {VM}"))?;
+    let revision = || anyhow::Ok(rig.ctl(&format!("vm show {VM}"))?["revision"].take());
+    let before = revision()?;
+    refused(&rig.lab, "n1", &format!("vm set {VM} --memory 160 --nic-model e100"), "models are")?;
+    refused(&rig.lab, "n1", &format!("vm set {VM} --cpus 2 --nic nic7 --vlan 3"), "no network card")?;
+    ensure!(rig.ctl(&format!("vm limit-disk {VM} disk --iops 5000"))?["changed"] == false);
+    refused(&rig.lab, "n1", &format!("vm remove-disk {VM} disk9"), "has no disk")?;
+    ensure!(revision()? == before, "a refused or repeated request has changed the VM");
     rig.ctl(&format!("vm set {VM} --memory 160 --nic-model e1000"))?;
     rig.ctl(&format!("vm reboot {VM}"))?;
     ensure!(rig.ctl(&format!("vm show {VM}"))?["guest"]["properties"]["nic"] == "user,model=e1000");

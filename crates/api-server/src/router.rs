@@ -422,6 +422,7 @@ async fn serve(
                 *task =
                     wait_for_task(&api, task.clone(), Duration::from_secs(wait_s.min(WAIT_S_MAX))).await?;
                 task.problem.take().map_or(Ok(()), Err)?;
+                change.changed &= task.result.as_ref().is_none_or(|result| result["changed"] != false);
             }
             let runs = change.task.as_ref().is_some_and(|task| task.state == TaskState::Running);
             Ok((if runs { StatusCode::ACCEPTED } else { StatusCode::OK }, as_json(&change)).into_response())

@@ -4,7 +4,7 @@ use crate::handlers::{
     access, backups, balance, balancers, batches, cluster, control, disk_compactions, disk_imports,
     disk_moves, disks, files, groups, level, libvirt, lines, moves, networks, new_volume, nodes, quorum,
     renames, replicas, resources, rolling_updates, schedules, shutdown, snapshots, subvolumes, types, upkeep,
-    vm_devices, vms, volumes, watch,
+    vm_devices, vm_edits, vms, volumes, watch,
 };
 use crate::route::Route;
 use crate::router::{BINARY, Router, as_json, query};
@@ -483,6 +483,10 @@ fn of_devices(router: &mut Router) {
         vm_devices::put_nic,
     );
     router.change(administer("PUT /v1/vms/{name}/size", "Set a VM's memory and CPUs."), vm_devices::put_size);
+    router.change(
+        administer("PATCH /v1/vms/{name}", "Change a VM's properties, size and network card together."),
+        vm_edits::patch,
+    );
     router.change(
         administer(
             "POST /v1/vms/{name}/disks/{disk}/move",

@@ -23,6 +23,12 @@ const HELPER_LIMIT_S: u32 = 600;
 /// Clients poll for the list of devices, so their helpers must not pile up while a volume hangs.
 const LIST_LIMIT_S: u32 = 10;
 
+/// True if `typed` is the disk's name or path.
+#[must_use]
+pub fn is_named(disk: &VmDisk, typed: &str) -> bool {
+    disk.name.eq_ignore_ascii_case(typed) || disk.path.as_deref() == Some(typed)
+}
+
 /// A VM as the database has it at one moment.
 pub struct Guest<'a> {
     pub node: &'a dyn Backend,
@@ -142,9 +148,7 @@ impl<'a> Guest<'a> {
     /// The disk with that name or path.
     pub fn disk(&self, typed: &str) -> Result<VmDisk> {
         let disks = self.devices()?.disks;
-        let found = disks
-            .iter()
-            .find(|disk| disk.name.eq_ignore_ascii_case(typed) || disk.path.as_deref() == Some(typed));
+        let found = disks.iter().find(|disk| is_named(disk, typed));
         found.cloned().ok_or_else(|| {
             let known = names::told(disks.iter().map(|disk| disk.name.as_str()));
             Problem::not_found(format!("{} has no disk {typed:?}; it has {known}", self.vm.name))

@@ -66,6 +66,27 @@ pub struct VmSpec {
     pub placement: Option<GroupSpec>,
 }
 
+/// One edit of an existing VM. It is checked in full before any part takes effect.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmEdit {
+    /// As in `VmSpec`.
+    #[serde(default, deserialize_with = "typed::scalar")]
+    #[schema(value_type = BTreeMap<String, PropertyValue>)]
+    pub properties: BTreeMap<String, Option<String>>,
+    /// This and `cpus` are as in `VmSizeSpec`.
+    #[serde(default, deserialize_with = "typed::mib")]
+    #[schema(value_type = Option<typed::Quantity>)]
+    pub memory_mib: Option<u32>,
+    pub cpus: Option<u32>,
+    /// The network card that `vlan` and `nic_model` apply to, as in `VmNicSpec`. Defaults to `nic`.
+    #[serde(default, deserialize_with = "typed::trimmed")]
+    pub nic: Option<String>,
+    pub vlan: Option<u16>,
+    #[serde(default, deserialize_with = "typed::keyword")]
+    pub nic_model: Option<String>,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmStop {

@@ -32,6 +32,7 @@ pub(crate) mod subvolumes;
 pub(crate) mod types;
 pub(crate) mod upkeep;
 pub(crate) mod vm_devices;
+pub(crate) mod vm_edits;
 pub(crate) mod vms;
 pub(crate) mod volumes;
 pub(crate) mod watch;

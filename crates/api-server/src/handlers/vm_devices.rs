@@ -11,12 +11,13 @@ use csv_cluster::db::Claim;
 use csv_file_helper::files::{DiskStep, ImageJob, Intent, Operation};
 use csv_tasks::kinds::move_disk::MoveDisk;
 use csv_tasks::runner::Job;
-use csv_tasks::vm_disks::Guest;
+use csv_tasks::vm_disks::{Guest, is_named};
 use csv_tasks::worker::in_helper;
 use csv_tasks::{edits, paths, usage};
 use csv_vm::devices::{self, LIMIT_MAX, NIC_MODELS, VLAN_MAX};
 use csv_vm::qemu;
 use serde_json::json;
+use std::collections::BTreeMap;
 
 /// In the place of a CD drive's name, asks for one more drive.
 const NEW_DRIVE: &str = "new";
@@ -29,16 +30,19 @@ pub(super) fn device(call: &Call) -> String {
 }
 
 pub(crate) fn disks(call: &Call) -> Result<Vec<VmDisk>> {
-    let guest = Guest::of(call.node(), call.node().db()?, call.name())?;
+    disks_with_sizes(&Guest::of(call.node(), call.node().db()?, call.name())?)
+}
+
+fn disks_with_sizes(guest: &Guest<'_>) -> Result<Vec<VmDisk>> {
     let mut disks = guest.devices()?.disks;
-    for (name, target) in MoveDisk::targets(call.node(), &guest.db, &guest.vm.name) {
+    for (name, target) in MoveDisk::targets(guest.node, &guest.db, &guest.vm.name) {
         disks
             .iter_mut()
             .filter(|disk| disk.name == name)
             .for_each(|disk| disk.moving_to = Some(target.display().to_string()));
     }
     let is_online = |path: &String| {
-        paths::locate(call.node(), &guest.db, path)
+        paths::locate(guest.node, &guest.db, path)
             .is_ok_and(|(volume, _)| paths::readable(&guest.db)[&volume])
     };
     let images = Vec::from_iter(
@@ -53,7 +57,7 @@ pub(crate) fn disks(call: &Call) -> Result<Vec<VmDisk>> {
             .collect(),
     );
     let sizes = (!images.is_empty())
-        .then(|| in_helper::<Vec<Option<u64>>>(call.node(), "", Operation::Image(job), SIZES_LIMIT_S).ok());
+        .then(|| in_helper::<Vec<Option<u64>>>(guest.node, "", Operation::Image(job), SIZES_LIMIT_S).ok());
     images
         .into_iter()
         .zip(sizes.flatten().unwrap_or_default())
@@ -71,11 +75,29 @@ pub(crate) fn nics(call: &Call) -> Result<Vec<VmNic>> {
     Ok(nics)
 }
 
-/// Runs `work` in a task, since a guest or a volume can take its time. It returns the name of the device, and a note.
+/// What a task has done to a device.
+struct Outcome {
+    device: String,
+    /// The guest gets the change only later.
+    note: Option<String>,
+    changed: bool,
+}
+
+impl Outcome {
+    fn changed(device: String, note: Option<String>) -> Outcome {
+        Outcome { device, note, changed: true }
+    }
+
+    fn unchanged(device: String) -> Outcome {
+        Outcome { device, note: None, changed: false }
+    }
+}
+
+/// Runs `work` in a task, since a guest or a volume can take its time.
 fn task(
     call: &Call,
     title: &str,
-    work: impl FnOnce(&Guest<'_>) -> Result<(String, Option<String>)> + Send + 'static,
+    work: impl FnOnce(&Guest<'_>) -> Result<Outcome> + Send + 'static,
 ) -> Result<Change> {
     let guest = Guest::fresh(call.node(), call.name())?;
     let name = guest.vm.name;
@@ -86,8 +108,8 @@ fn task(
         ..Job::default()
     };
     call.job(job, move |_, task| {
-        let (device, note) = work(&Guest::fresh(task, &name)?)?;
-        task.set_result(json!({ "vm": name, "name": device, "pending": note.is_some() }));
+        let Outcome { device, note, changed } = work(&Guest::fresh(task, &name)?)?;
+        task.set_result(json!({ "vm": name, "name": device, "pending": note.is_some(), "changed": changed }));
         task.note(note);
         Ok(())
     })
@@ -123,14 +145,17 @@ pub(crate) fn add_disk(call: &Call, NewVmDisk { path, bus }: NewVmDisk) -> Resul
     task(call, "Add a disk", move |guest| {
         let disks = guest.devices()?.disks;
         if let Some(disk) = disks.iter().find(|disk| disk.path.as_ref() == Some(&path)) {
-            return Ok((disk.name.clone(), None));
+            return Ok(Outcome::unchanged(disk.name.clone()));
         }
         guest.on_volumes::<()>(DiskStep::Check { path: path.clone().into() })?;
         usage::others_of(guest.node, &guest.vm.name, vec![path.clone().into()], Intent::Overwrite, &[])?
             .check()?;
         let bus = bus.or(pluggable_bus(guest)).unwrap_or(DiskBus::Virtio);
         let disk = new_name(guest, &disks, &path, bus)?;
-        Ok((disk.clone(), guest.change(&devices::Change::AddDisk { disk, path: path.into(), bus })?))
+        Ok(Outcome::changed(
+            disk.clone(),
+            guest.change(&devices::Change::AddDisk { disk, path: path.into(), bus })?,
+        ))
     })
 }
 
@@ -147,9 +172,15 @@ fn drive(guest: &Guest<'_>, typed: &str) -> Result<VmDisk> {
 pub(crate) fn remove_disk(call: &Call) -> Result<Change> {
     let typed = device(call);
     task(call, "Remove a disk", move |guest| {
+        if !guest.devices()?.disks.iter().any(|disk| is_named(disk, &typed)) {
+            return Ok(Outcome::unchanged(typed));
+        }
         let disk = drive(guest, &typed)?;
         guest.check_not_replaced(&disk)?;
-        Ok((disk.name.clone(), guest.change(&devices::Change::RemoveDisk { disk: disk.name })?))
+        Ok(Outcome::changed(
+            disk.name.clone(),
+            guest.change(&devices::Change::RemoveDisk { disk: disk.name })?,
+        ))
     })
 }
 
@@ -166,12 +197,22 @@ pub(crate) fn put_disk(call: &Call, VmDiskSpec { size_mib, iops, mibps }: VmDisk
                 disk.name
             )));
         }
-        if let Some(mib) = size_mib {
+        let mut changed = false;
+        if let Some(size_bytes) = size_mib.map(|mib| u64::from(mib) << 20) {
             guest.check_not_replaced(&disk)?;
-            guest.grow(disk.clone(), u64::from(mib) << 20)?;
+            let has_size = |old: &VmDisk| old.name == disk.name && old.size_bytes == Some(size_bytes);
+            changed = !disks_with_sizes(guest)?.iter().any(has_size);
+            guest.grow(disk.clone(), size_bytes)?;
         }
-        let limit = iops.or(mibps).map(|_| devices::Change::Limit { disk: disk.name.clone(), iops, mibps });
-        Ok((disk.name, limit.map(|limit| guest.change(&limit)).transpose()?.flatten()))
+        if iops.or(mibps).is_none() {
+            return Ok(Outcome { device: disk.name, note: None, changed });
+        }
+        // The running guest may have other limits than its configuration.
+        let state = |guest: &Guest<'_>| Ok::<_, Problem>((guest.disk(&disk.name)?, guest.running_disks()?));
+        let before = state(guest)?;
+        let note = guest.change(&devices::Change::Limit { disk: disk.name.clone(), iops, mibps })?;
+        changed |= guest.again().and_then(|guest| state(&guest)).ok() != Some(before);
+        Ok(Outcome { device: disk.name, note, changed })
     })
 }
 
@@ -199,22 +240,42 @@ pub(crate) fn put_cd(call: &Call, VmCdSpec { path, drive: typed }: VmCdSpec) -> 
             }
         };
         path.iter().try_for_each(|path| guest.on_volumes(DiskStep::Check { path: path.into() }))?;
-        Ok((disk.clone(), guest.change(&devices::Change::Medium { disk, path: path.map(Into::into), bus })?))
+        Ok(Outcome::changed(
+            disk.clone(),
+            guest.change(&devices::Change::Medium { disk, path: path.map(Into::into), bus })?,
+        ))
     })
 }
 
-pub(crate) fn put_nic(call: &Call, VmNicSpec { vlan, model }: VmNicSpec) -> Result<Change> {
-    if vlan > Some(VLAN_MAX) || model.as_deref().is_some_and(|model| !NIC_MODELS.contains(&model)) {
+pub(super) fn check_nic(VmNicSpec { vlan, model }: &VmNicSpec) -> Result<()> {
+    if *vlan > Some(VLAN_MAX) || model.as_deref().is_some_and(|model| !NIC_MODELS.contains(&model)) {
         let models = NIC_MODELS.join(", ");
         return Err(Problem::invalid(format!(
             "a VLAN ID is at most {VLAN_MAX}, and the models are {models}"
         )));
     }
-    let nic = device(call).to_lowercase();
-    task(call, "Change a network card", move |guest| {
-        let old = guest.devices()?.nics.into_iter().find(|old| old.name == nic);
-        let old =
-            old.ok_or_else(|| Problem::not_found(format!("{} has no network card {nic:?}", guest.vm.name)))?;
+    Ok(())
+}
+
+pub(super) fn nic_of(guest: &Guest<'_>, nic: &str) -> Result<VmNic> {
+    let found = guest.devices()?.nics.into_iter().find(|old| old.name == nic);
+    found.ok_or_else(|| Problem::not_found(format!("{} has no network card {nic:?}", guest.vm.name)))
+}
+
+pub(crate) fn put_nic(call: &Call, spec: VmNicSpec) -> Result<Change> {
+    check_nic(&spec)?;
+    set_nic(call, device(call).to_lowercase(), spec, std::convert::identity)
+}
+
+/// `failed` rewrites the problem of the task.
+pub(super) fn set_nic(
+    call: &Call,
+    nic: String,
+    VmNicSpec { vlan, model }: VmNicSpec,
+    failed: impl FnOnce(Problem) -> Problem + Send + 'static,
+) -> Result<Change> {
+    let work = move |guest: &Guest<'_>| {
+        let old = nic_of(guest, &nic)?;
         // The tag changes while the guest runs, and the model does not.
         let vlan = vlan.map(|_| devices::Change::Nic { nic: nic.clone(), vlan, model: None });
         let mut note = vlan.map(|change| guest.change(&change)).transpose()?.flatten();
@@ -225,15 +286,29 @@ pub(crate) fn put_nic(call: &Call, VmNicSpec { vlan, model }: VmNicSpec) -> Resu
                 model: Some(model),
             })?;
         }
-        Ok((nic, note))
-    })
+        Ok(Outcome::changed(nic, note))
+    };
+    task(call, "Change a network card", move |guest| work(guest).map_err(failed))
 }
 
-pub(crate) fn put_size(call: &Call, VmSizeSpec { memory_mib, cpus }: VmSizeSpec) -> Result<Change> {
+pub(super) fn size_properties(size: &VmSizeSpec) -> BTreeMap<String, Option<String>> {
+    let sizes = [("memory_mib", size.memory_mib), ("cpus", size.cpus)].into_iter();
+    sizes.filter_map(|(key, value)| Some((key.to_owned(), Some(value?.to_string())))).collect()
+}
+
+/// For a libvirt guest. The resource type checks the size of a built-in VM.
+pub(super) fn check_size(VmSizeSpec { memory_mib, cpus }: &VmSizeSpec) -> Result<()> {
+    if memory_mib.is_some_and(|mib| !(16..=16 << 20).contains(&mib))
+        || cpus.is_some_and(|count| !(1..=512).contains(&count))
+    {
+        return Err(Problem::invalid("a VM has 16 MiB to 16 TiB of memory, and 1 to 512 CPUs"));
+    }
+    Ok(())
+}
+
+pub(crate) fn put_size(call: &Call, size: VmSizeSpec) -> Result<Change> {
     let guest = Guest::of(call.node(), call.fresh_db()?, call.name())?;
-    let sizes = [("memory_mib", memory_mib), ("cpus", cpus)].into_iter();
-    let properties =
-        sizes.filter_map(|(key, value)| Some((key.to_owned(), Some(value?.to_string())))).collect();
+    let properties = size_properties(&size);
     let commands = edits::resource_difference(
         &guest.db,
         &guest.vm.name,
@@ -243,11 +318,8 @@ pub(crate) fn put_size(call: &Call, VmSizeSpec { memory_mib, cpus }: VmSizeSpec)
     if guest.is_built_in() {
         return resources::edit(call, &guest.db, commands);
     }
-    if memory_mib.is_some_and(|mib| !(16..=16 << 20).contains(&mib))
-        || cpus.is_some_and(|count| !(1..=512).contains(&count))
-    {
-        return Err(Problem::invalid("a VM has 16 MiB to 16 TiB of memory, and 1 to 512 CPUs"));
-    }
+    check_size(&size)?;
+    let VmSizeSpec { memory_mib, cpus } = size;
     let change = devices::Change::Size { memory_mib: memory_mib.map(u64::from), cpus: cpus.map(u64::from) };
     call.node().check_unclaimed(&guest.db, |claim| claim.vm() == Some(&guest.vm.name))?;
     let note = guest.change(&change)?;

@@ -5,8 +5,7 @@ use crate::args::{key_value, unique};
 use crate::output::{dash, either, or_dash};
 use anyhow::{Context, Result, ensure};
 use csv_api_client::model::{
-    Change, DiskBus, DiskMove, NewVmDisk, VmCdSpec, VmDisk, VmDiskSpec, VmNicSpec, VmSizeSpec, VmSpec,
-    VmStats,
+    Change, DiskBus, DiskMove, NewVmDisk, VmCdSpec, VmDisk, VmDiskSpec, VmEdit, VmStats,
 };
 use csv_api_client::rest::segment;
 use csv_api_client::text::word;
@@ -220,7 +219,12 @@ pub(super) fn run(command: DeviceCommand, api: &Api) -> Result<()> {
             report(api, &added.with_context(|| format!("cannot add {}{kept}", disk.path))?, "added as {}")
         }
         DeviceCommand::RemoveDisk(disk) => {
-            report(api, &api.order("DELETE", &disk.path(""), &())?, "removed {}; its image is kept")
+            let (change, DiskArgs { vm, disk }) = (api.order("DELETE", &disk.path(""), &())?, disk);
+            ensure!(
+                change.result()["changed"] != false,
+                "{vm} has no disk {disk:?}; see `csvctl vm disks {vm}`"
+            );
+            report(api, &change, "removed {}; its image is kept")
         }
         DeviceCommand::ResizeDisk { disk, size } => {
             let bytes = match size {
@@ -264,19 +268,8 @@ fn set(
     for key in unset {
         ensure!(properties.insert(key.clone(), None).flatten().is_none(), "{key} is both set and unset");
     }
-    if !properties.is_empty() {
-        api.order("PUT", &path("vms", &vm, "?exists=true"), &VmSpec { properties, ..VmSpec::default() })?;
-    }
-    if memory.or(cpus).is_some() {
-        api.order("PUT", &path("vms", &vm, "/size"), &VmSizeSpec { memory_mib: memory, cpus })?;
-    }
-    if vlan.is_some() || nic_model.is_some() {
-        api.order(
-            "PUT",
-            &path("vms", &vm, &format!("/nics/{}", segment(&nic))),
-            &VmNicSpec { vlan, model: nic_model },
-        )?;
-    }
+    let edit = VmEdit { properties, memory_mib: memory, cpus, nic: Some(nic), vlan, nic_model };
+    api.order("PATCH", &path("vms", &vm, ""), &edit)?;
     super::show::report(api, &vm)
 }
 
