@@ -141,7 +141,7 @@ fn devices_change_under_the_guest(rig: &Rig) -> anyhow::Result<()> {
     lab.sh("n1", &format!("cd {MOUNT}; head -c 1M /dev/urandom >one.iso; head -c 2M /dev/urandom >two.iso"))?;
     ensure!(
         rig.ctl(&format!("vm add-disk {VM} {MOUNT}/b.img --size 8M"))?
-            == json!({ "vm": VM, "name": "disk1", "pending": false })
+            == json!({ "vm": VM, "name": "disk1", "pending": false, "changed": true })
     );
     rig.ctl(&format!("vm add-disk {VM} {MOUNT}/c.qcow2 --size 16M --sparse"))?;
     rig.ctl(&format!("vm insert-cd {VM} {MOUNT}/one.iso"))?;

@@ -60,6 +60,7 @@ pub(crate) fn all() -> Router {
         of_upkeep,
         of_files,
         of_snapshots,
+        of_schedules,
         of_copies,
         of_groups,
         of_vms,
@@ -374,6 +375,9 @@ fn of_snapshots(router: &mut Router) {
     );
     router
         .change(administer("POST /v1/vms/{name}/clone", "Clone a VM. Result: `name`."), snapshots::clone_vm);
+}
+
+fn of_schedules(router: &mut Router) {
     router.list(read("GET /v1/snapshot-schedules", "List the snapshot schedules."), schedules::list);
     router.change(
         create_or_change("PUT /v1/snapshot-schedules/{name}", "Create or replace a schedule."),
