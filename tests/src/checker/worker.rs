@@ -176,6 +176,9 @@ impl<'a> Worker<'a> {
             self.shared.book().answered += 1;
             return Ok(Ok(reply));
         };
+        // An I/O error in a page fault is a SIGBUS, which ends the agent.
+        let is_mapped = matches!(op, Op::ReadCells { by: By::Map, .. } | Op::WriteCells { by: By::Map, .. });
+        let errno = if is_mapped && errno == GONE { libc::EIO } else { errno };
         if fine.contains(&errno) {
             return Ok(Err(errno));
         }
