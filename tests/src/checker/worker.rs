@@ -202,7 +202,10 @@ impl<'a> Worker<'a> {
                     Excused::Sync => matches!(op, Op::Sync { .. } | Op::SyncData { .. } | Op::SyncDir),
                 }
         };
-        let excused = book.excuses.iter().any(|excuse| on(excuse) && excuse.errors.contains(&errno));
+        // SIGBUS names no cause. It also answers a store into a hole of a full volume.
+        let may_be_full = errno == libc::EIO && matches!(op, Op::WriteCells { by: By::Map, .. });
+        let explains = |error: &i32| *error == errno || (may_be_full && *error == libc::ENOSPC);
+        let excused = book.excuses.iter().any(|excuse| on(excuse) && excuse.errors.iter().any(explains));
         let error = std::io::Error::from_raw_os_error(errno);
         let ms = self.took.as_millis();
         book.oracle.note(None, format!("{}: {op:?} failed after {ms} ms: {error}", self.name()));
