@@ -3,6 +3,7 @@
 mod damage;
 mod hosts;
 mod outages;
+mod service;
 
 use crate::certificate::ENDING_MS;
 use crate::monitor::{Rows, space};
@@ -35,6 +36,7 @@ pub(crate) struct Facts {
     pub(crate) tasks: csv_cluster::db::Operations,
     /// See [`crate::images`].
     pub(crate) image_alerts: Vec<Alert>,
+    pub(crate) guests: crate::guests::Statuses,
     /// Absent while csv-web is off.
     pub(crate) certificate_ends_unix_ms: Option<u64>,
     pub(crate) redirected_after_s: u64,
@@ -91,6 +93,7 @@ impl Facts {
             self.of_nodes(),
             self.of_groups(),
             self.restarts(),
+            service::halted_guests(self),
             self.image_alerts.clone(),
             damage::alerts(&self.db),
             hosts::alerts(self),
@@ -105,7 +108,9 @@ impl Facts {
                 Some(down) => alerts.push(down),
                 None => alerts.extend(
                     [
-                        outages::hanging_path(self, volume).or_else(|| self.stalled(volume)),
+                        outages::hanging_path(self, volume)
+                            .or_else(|| service::maintenance(self, volume))
+                            .or_else(|| self.stalled(volume)),
                         self.redirected(volume),
                         self.filling(volume),
                         self.unfenced(volume),
@@ -248,7 +253,7 @@ impl Facts {
         if volume.state == VolumeState::Online || volume.state.owned() && is_passing {
             return None;
         }
-        let text = format!("{} is not online: {}", volume.name, volume.state.reason());
+        let text = format!("{} is not online: {}", volume.directory(), volume.state.reason());
         Some(alert(
             AlertKind::VolumeDown,
             &volume.name,
@@ -263,7 +268,7 @@ impl Facts {
         let is_lost = path(self.view.reports.get(&volume.owner?)?) == Some(PathState::Failed)
             && self.view.reports.values().all(|report| path(report) != Some(PathState::Good));
         is_lost.then(|| {
-            let text = format!("No node reaches the LUN of {}", volume.name);
+            let text = format!("No node reaches the LUN of {}", volume.directory());
             let next =
                 "Check the storage and its fabrics. The volume resumes automatically when a path is restored.";
             alert(AlertKind::VolumeDown, &volume.name, text, next)
@@ -292,7 +297,7 @@ impl Facts {
         Some(alert(
             AlertKind::VolumeStalled,
             &volume.name,
-            format!("{} cannot perform I/O on {who}", volume.name),
+            format!("{} cannot perform I/O on {who}", volume.directory()),
             "Check the events of these nodes.",
         ))
     }
@@ -301,7 +306,7 @@ impl Facts {
         let (who, for_s) = self.in_mode(volume, [ModeKind::BlockRedirected, ModeKind::FsRedirected])?;
         let next =
             "I/O goes over the network, which is slower. Fix the path to the LUN, or turn redirection off.";
-        let text = format!("{} is redirected on {who}", volume.name);
+        let text = format!("{} is redirected on {who}", volume.directory());
         Some(Alert {
             pending: for_s < self.redirected_after_s,
             ..alert(AlertKind::Redirected, &volume.name, text, next)
@@ -315,7 +320,8 @@ impl Facts {
             .saturating_sub(space.free_bytes)
             .checked_div(space.size_bytes / 100)
             .filter(|percent| *percent >= FILLING_PERCENT)?;
-        let text = format!("{} is {percent} % full, {} MiB are free", volume.name, space.free_bytes >> 20);
+        let text =
+            format!("{} is {percent} % full, {} MiB are free", volume.directory(), space.free_bytes >> 20);
         let severity = if percent >= FULL_PERCENT { Severity::Error } else { Severity::Warning };
         Some(Alert {
             severity,
@@ -339,7 +345,7 @@ impl Facts {
     fn unfenced(&self, volume: &Volume) -> Option<Alert> {
         let text = format!(
             "The LUN of {} has no persistent reservations, so a failed node cannot be prevented from writing",
-            volume.name
+            volume.directory()
         );
         self.cannot_fence(&volume.name).then(|| {
             alert(
@@ -373,6 +379,7 @@ mod tests {
             view: bed.view(),
             rows,
             image_alerts: Vec::new(),
+            guests: BTreeMap::new(),
             tasks: Default::default(),
             certificate_ends_unix_ms: None,
             redirected_after_s: 300,
@@ -410,6 +417,27 @@ mod tests {
             }
             assert_eq!(kinds(&facts), expected);
         }
+    }
+
+    #[test]
+    fn what_does_no_work_has_an_alert_and_is_not_counted() {
+        let working = |facts: &Facts| facts.tallies(&facts.alerts()).map(|tally| tally.working);
+        let mut bed = bed();
+        let mut now = facts(&bed, row(1, "A"));
+        assert_eq!(working(&now), [3, 1, 1]);
+        for (status, is_frozen, kind) in
+            [("io-error", false, AlertKind::VmPaused), ("running", true, AlertKind::VmFrozen)]
+        {
+            let status =
+                csv_vm::reply::GuestStatus { status: status.into(), is_frozen, ..Default::default() };
+            now.guests.insert("vm".into(), Arc::new(status));
+            assert_eq!((kinds(&now), working(&now)), (vec![kind], [3, 1, 0]));
+        }
+        (now.status.cut_off, now.status.quorum.live) = (Some("alone".into()), Vec::new());
+        assert_eq!(working(&now), [1, 0, 0]);
+        bed.ok(csv_cluster::db::VolumeSetting::Maintenance(true).command("A"));
+        let now = facts(&bed, row(1, "A"));
+        assert_eq!((kinds(&now), working(&now)), (vec![AlertKind::VolumeMaintenance], [3, 0, 1]));
     }
 
     #[test]

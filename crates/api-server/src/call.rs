@@ -2,15 +2,19 @@
 
 use crate::access::Access;
 use crate::alerts::Facts;
+use crate::guests::{Freshness, Statuses};
 use crate::monitor::Monitor;
+use crate::revision::Versioned;
 use crate::web::{Settings, WebServer};
 use crate::{Backend, Result};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{
     Change, Notifications, Precondition, Problem, Role, Session, Validation, WatchOption,
 };
-use csv_cluster::db::ClusterDb;
+use csv_cluster::db::{Batch, ClusterDb, Command, Refused};
+use csv_node_tools::request;
 use csv_tasks::Running;
+use csv_tasks::effects::Tracked;
 use csv_tasks::kinds::Kind;
 use csv_tasks::pursuit::Pursuit;
 use csv_tasks::runner::{self, Job, Requester};
@@ -22,7 +26,8 @@ pub(crate) struct Api {
     pub(crate) node: Arc<dyn Backend>,
     pub(crate) access: Access,
     pub(crate) guests: Arc<crate::guests::Guests>,
-    pub(crate) images: Arc<crate::images::ImageWatch>,
+    pub(crate) images: crate::images::ImageWatch,
+    pub(crate) saved: crate::saved::SavedGuests,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) web: WebServer,
     pub(crate) validation: Mutex<Validation>,
@@ -37,6 +42,15 @@ impl Api {
         self.node.load(NOTIFICATIONS_KEY).unwrap_or_default()
     }
 
+    /// The status of each running guest that has replied.
+    pub(crate) fn guest_statuses(&self, db: &ClusterDb, freshness: Freshness) -> Statuses {
+        let running = Vec::from_iter(
+            crate::names::machines(db).filter(|vm| crate::views::vm_state(db, vm) == "running"),
+        );
+        let node = self.node.clone();
+        self.guests.of(&running, freshness, move |name| node.guest_status(name))
+    }
+
     pub(crate) fn facts(&self) -> Result<Facts> {
         let (db, web) = (self.node.db()?, Settings::of(&*self.node));
         let node = self.node.clone();
@@ -47,6 +61,7 @@ impl Api {
             rows: self.monitor.rows(&self.node, &db),
             tasks: self.node.operations(&db),
             image_alerts: self.images.alerts(&db, &self.node.config().mount_dir, guest_status),
+            guests: self.guest_statuses(&db, Freshness::Cached),
             db,
             certificate_ends_unix_ms: crate::certificate::ends_unix_ms(&web.certificate)
                 .filter(|_| web.enabled),
@@ -58,6 +73,9 @@ impl Api {
 #[derive(Clone)]
 pub(crate) struct Call {
     pub(crate) api: Arc<Api>,
+    pub(crate) node: Arc<Tracked>,
+    /// The request is only checked.
+    pub(crate) is_rehearsal: bool,
     pub(crate) session: Session,
     /// Empty on root's socket.
     pub(crate) bearer: String,
@@ -68,8 +86,8 @@ pub(crate) struct Call {
     /// What stands for the parameters of the path, in their order.
     pub(crate) names: Vec<String>,
     pub(crate) uri: axum::http::Uri,
-    /// The revision that the VM or resource in the path must have, from `If-Match`.
-    pub(crate) revision: Option<u64>,
+    /// The revision that the object in the path must have, from `If-Match`.
+    pub(crate) revision: Option<(Versioned, u64)>,
     /// From `Range`. Files have no validators, so `If-Range` never holds.
     pub(crate) range: Option<csv_api_client::range::ByteRange>,
 }
@@ -81,7 +99,7 @@ impl<F: FnOnce(&Api, &Running) -> Result<()> + Send + 'static> Work for F {}
 
 impl Call {
     pub(crate) fn node(&self) -> &dyn Backend {
-        &*self.api.node
+        &*self.node
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -113,11 +131,31 @@ impl Call {
     /// The current database. Fails if `If-Match` does not hold for it, so an edit that is computed from it cannot override another.
     pub(crate) fn fresh_db(&self) -> Result<Arc<ClusterDb>> {
         let db = self.node().fresh_db()?;
-        let Some(expected) = self.revision else { return Ok(db) };
-        match db.resources.get(self.name()) {
-            Some(resource) if resource.revision == expected => Ok(db),
-            _ => Err(crate::refusal(csv_cluster::db::Refused::Changed { name: self.name().to_owned() })),
+        match self.revision {
+            Some((object, expected)) if object.revision(&db, self.name()) != Some(expected) => {
+                Err(crate::refusal(Refused::Changed { name: object.title(self.name()) }))
+            }
+            _ => Ok(db),
         }
+    }
+
+    /// A request to create the object with these names, which is only checked.
+    pub(crate) fn rehearsal(&self, names: Vec<String>) -> Call {
+        Call {
+            names,
+            is_rehearsal: true,
+            uri: axum::http::Uri::from_static("/?exists=false"),
+            ..self.clone()
+        }
+    }
+
+    /// As `Backend::order_all`, unless this is a rehearsal.
+    pub(crate) fn order_all(&self, db: &ClusterDb, commands: Vec<Command>) -> Result<bool> {
+        if !self.is_rehearsal {
+            return self.node().order_all(db, commands);
+        }
+        let command = Box::new(Command::Batch(Batch { commands, ..Batch::default() }));
+        self.node().ask(request::Rehearse { command }).map(|()| false)
     }
 
     /// The same request about another object, and without a precondition.
@@ -126,12 +164,20 @@ impl Call {
     }
 
     fn requester(&self) -> Requester {
-        let expect = self.revision.iter().map(|revision| (self.name().to_owned(), *revision)).collect();
-        Requester { user: self.session.user.clone(), needs: self.needs, expect }
+        let expect = self.revision.iter().filter(|(object, _)| *object == Versioned::Resource);
+        Requester {
+            user: self.session.user.clone(),
+            needs: self.needs,
+            expect: expect.map(|(_, revision)| (self.name().to_owned(), *revision)).collect(),
+            has_effects: self.node.effects.exist(),
+        }
     }
 
     /// Begins an operation, which another node continues or undoes if this one fails.
     pub(crate) fn begin(&self, kind: &impl Kind) -> Result<Change> {
+        if self.is_rehearsal {
+            return Ok(false.into());
+        }
         runner::begin(&self.api.node, &self.requester(), kind)
     }
 

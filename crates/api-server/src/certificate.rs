@@ -1,7 +1,7 @@
 //! The certificate that csv-web shows.
 
 use crate::{Result, unix_ms};
-use csv_api_client::model::{Certificate, Problem};
+use csv_api_client::model::{Certificate, Problem, ProblemKind};
 use std::time::Duration;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -51,6 +51,19 @@ pub(crate) fn check(certificate: &Certificate) -> Result<()> {
     if ends_unix_ms(certificate) <= Some(unix_ms()) {
         return Err(Problem::invalid("the certificate has expired"));
     }
+    let is_for_servers = |der: CertificateDer<'_>| {
+        let parsed = x509_parser::parse_x509_certificate(&der);
+        parsed.is_ok_and(|(_, leaf)| {
+            !leaf.is_ca() && leaf.subject_alternative_name().is_ok_and(|names| names.is_some())
+        })
+    };
+    if !leaf(certificate).is_some_and(is_for_servers) {
+        return Err(Problem::refusal(
+            ProblemKind::Invalid,
+            "clients would reject the certificate, because it is a CA's or has no subject alternative name",
+            "With `openssl req -x509`, add `-addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:NAME`.",
+        ));
+    }
     Ok(())
 }
 
@@ -89,6 +102,20 @@ mod tests {
         let refused = check(&Certificate { chain_pem: strangers.chain_pem, ..own.clone() }).unwrap_err();
         assert!(refused.detail.contains("not for this key"), "{refused}");
         assert!(check(&Certificate { chain_pem: String::new(), ..own }).is_err());
+    }
+
+    #[test]
+    fn a_certificate_that_clients_would_reject_is_refused() {
+        let (mut authority, key) =
+            (rcgen::CertificateParams::new(["a".to_owned()]).unwrap(), rcgen::KeyPair::generate().unwrap());
+        authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        let authority = Certificate {
+            chain_pem: authority.self_signed(&key).unwrap().pem(),
+            key_pem: key.serialize_pem(),
+        };
+        for certificate in [authority, make("a", &[]).unwrap()] {
+            assert!(check(&certificate).unwrap_err().detail.contains("clients would reject"));
+        }
     }
 
     #[test]

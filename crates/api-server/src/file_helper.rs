@@ -34,6 +34,8 @@ fn slots(operation: &Operation) -> &'static Semaphore {
         | Operation::ListUploads
         | Operation::Users { .. }
         | Operation::ProxmoxGuests
+        | Operation::ProbeLuns(_)
+        | Operation::ProbePath(_)
         | Operation::CheckOldPaths(_) => &LISTINGS,
         Operation::OpenFiles { .. } => &SCANS,
         Operation::Download { .. }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 const WORKERS_MAX: usize = 8;
 /// Lists wait for a query until this long after it was queued, so a VM that hangs delays only the first of them.
 const WAIT: Duration = Duration::from_secs(1);
+const WAIT_CACHED: Duration = Duration::from_millis(250);
 /// A VM's previous reply no longer counts when the next one takes this long.
 const OVERDUE: Duration = Duration::from_secs(10);
 /// A reply is reused for this long times the number of VMs, which limits a node to 100 queries per second.
@@ -20,9 +21,11 @@ const FRESH_PER_VM: Duration = Duration::from_millis(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Freshness {
     Current,
-    /// For summaries that are polled all the time: replies are reused ten times as long, and are not waited for.
+    /// For summaries that are polled all the time: replies are reused ten times as long, and are waited for only briefly.
     Cached,
 }
+
+pub(crate) type Statuses = BTreeMap<String, Arc<GuestStatus>>;
 
 /// A VM's name and the time at which it came online. A reply says nothing about its next run.
 type Run = (String, u64);
@@ -54,7 +57,7 @@ impl Guests {
         running: &[&Resource],
         freshness: Freshness,
         query: impl Fn(&str) -> Option<GuestStatus> + Clone + Send + 'static,
-    ) -> BTreeMap<String, Arc<GuestStatus>> {
+    ) -> Statuses {
         let mut state = self.state.lock();
         state.enqueue(running, if freshness == Freshness::Cached { 10 * FRESH_PER_VM } else { FRESH_PER_VM });
         for _ in 0..state.queue.len().min(WORKERS_MAX - state.workers) {
@@ -62,13 +65,11 @@ impl Guests {
             let worker = std::thread::Builder::new().name("api-guests".into()).spawn(move || own.work(query));
             state.workers += usize::from(worker.is_ok());
         }
-        let now = Instant::now();
+        let (now, wait) = (Instant::now(), if freshness == Freshness::Cached { WAIT_CACHED } else { WAIT });
         while let Some(newest) =
             state.runs.values().filter_map(|entry| entry.queued_at).filter(|at| *at <= now).max()
         {
-            if freshness == Freshness::Cached
-                || self.replied.wait_until(&mut state, newest + WAIT).timed_out()
-            {
+            if self.replied.wait_until(&mut state, newest + wait).timed_out() {
                 break;
             }
         }

@@ -12,6 +12,7 @@ mod access;
 mod admission;
 mod alerts;
 pub mod audit;
+mod body;
 mod call;
 mod certificate;
 mod file_helper;
@@ -27,13 +28,16 @@ mod ports;
 mod recipients;
 #[cfg(test)]
 mod reference;
+mod revision;
 mod route;
 mod router;
 mod routes;
+mod saved;
 mod server;
 #[cfg(feature = "testbed")]
 pub mod simulated;
 mod views;
+mod watched;
 mod web;
 
 use csv_tasks::programs;

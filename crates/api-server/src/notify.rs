@@ -36,7 +36,8 @@ impl Way {
         }
     }
 
-    pub(crate) fn send(self, to: &Notifications, notice: Notice) -> Result<()> {
+    /// Returns a text about the recipients that were rejected, if others were reached.
+    pub(crate) fn send(self, to: &Notifications, notice: Notice) -> Result<Option<String>> {
         let job = match self {
             Way::Mail => to.mail.clone().map(|mail| Job::Mail { mail, notice }),
             Way::Webhook => to.webhook.clone().map(|url| Job::Webhook { url, notice }),
@@ -44,7 +45,7 @@ impl Way {
         let run = |job| {
             programs::run(&mut std::process::Command::new(programs::beside("csv-web")), &job, SEND_LIMIT_S)
         };
-        job.map(run).transpose().map(drop)
+        Ok(job.map(run).transpose()?.map(|said| said.trim().to_owned()).filter(|said| !said.is_empty()))
     }
 }
 
@@ -103,7 +104,11 @@ impl Teller {
         }
         let begun =
             alerts.into_iter().filter(|(name, _)| due.contains(name)).map(|(_, alert)| alert).collect();
-        way.send(to, notice(&status.name, begun, (&due & &told).into_iter().collect()))?;
+        if let Some(rejected) =
+            way.send(to, notice(&status.name, begun, (&due & &told).into_iter().collect()))?
+        {
+            api.node.event("notify-failed", rejected);
+        }
         self.failed_at = None;
         self.differs.retain(|name, _| !due.contains(name));
         if is_own {

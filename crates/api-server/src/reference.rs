@@ -25,6 +25,7 @@ fn scrape() -> String {
     row.load.space = Some(Space { size_bytes: 1 << 30, free_bytes: 1 << 29, snapshots: Some(0) });
     let facts = Facts {
         image_alerts: Vec::new(),
+        guests: BTreeMap::new(),
         tasks: Default::default(),
         db: Arc::new(bed.db.clone()),
         status: bed.status(),

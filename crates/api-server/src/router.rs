@@ -2,9 +2,11 @@
 //! trail. A route cannot be added without its role and its description.
 
 use crate::Result;
+use crate::body::parse;
 use crate::call::{Api, Call};
 use crate::file_helper::Streamed;
 use crate::openapi::{Description, add_parameters, content};
+use crate::revision::Versioned;
 use crate::route::Route;
 use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, FromRequestParts, RawPathParams, Request, State};
@@ -16,6 +18,7 @@ use csv_api_client::model::{BODY_BYTES_MAX, Change, Problem, Role, Session, Task
 use csv_api_client::rest::{REVISION, REVISION_HEADER};
 use csv_api_client::text::word;
 use csv_node_tools::request::CatchUpBriefly;
+use csv_tasks::effects::Tracked;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -34,8 +37,6 @@ const WEB_HANDLERS_MAX: usize = 192;
 const WARNED_BYTES_MAX: usize = 200;
 /// In each round of simultaneous edits of one resource, one succeeds.
 const EDIT_TRIES_MAX: usize = 64;
-/// The routes below these paths take `If-Match`.
-const VERSIONED: [&str; 2] = ["/v1/vms/{name}", "/v1/resources/{name}"];
 
 /// Who is at the other end of a connection.
 #[derive(Debug, Clone)]
@@ -55,10 +56,11 @@ pub(crate) enum Reply {
 }
 
 impl Route {
-    fn takes_revision(self) -> bool {
+    fn versioned(self) -> Option<Versioned> {
         self.at
             .split_once(' ')
-            .is_some_and(|(method, path)| method != "GET" && VERSIONED.iter().any(|of| path.starts_with(of)))
+            .filter(|(method, _)| *method != "GET")
+            .and_then(|(_, path)| Versioned::at(path))
     }
 
     /// False for what describes this node, and for the many requests of one transfer.
@@ -142,7 +144,7 @@ impl Router {
         let about =
             "The `revision` that the object must have, in double quotes. Otherwise the status is 412.";
         let if_match = json!({ "name": "If-Match", "in": "header", "description": about, "schema": { "type": "string" } });
-        add_parameters(operation, route.takes_revision().then_some(if_match));
+        add_parameters(operation, route.versioned().map(|_| if_match));
         operation
     }
 
@@ -297,16 +299,6 @@ impl Router {
     }
 }
 
-fn parse<B: DeserializeOwned>(body: &[u8]) -> Result<B> {
-    let body = csv_types::input::decode(body).map_err(Problem::no_json)?;
-    let body = if body.is_empty() { "{}" } else { &body };
-    if let ("null", Ok(none)) = (body.trim(), B::deserialize(Value::Null)) {
-        return Ok(none);
-    }
-    let object: serde_json::Map<String, Value> = serde_json::from_str(body).map_err(Problem::no_json)?;
-    serde_json::from_value(object.into()).map_err(Problem::invalid)
-}
-
 pub(crate) fn as_json(value: &impl Serialize) -> Response {
     ([(header::CONTENT_TYPE, JSON)], serde_json::to_vec(value).unwrap_or_default()).into_response()
 }
@@ -350,9 +342,8 @@ fn lag(call: &Call, is_current: bool) -> Option<HeaderValue> {
 }
 
 /// `*` sets no condition.
-fn expected_revision(route: Route, parts: &Parts) -> Result<Option<u64>> {
-    let tag = Some(header_of(parts, "if-match").trim())
-        .filter(|tag| route.takes_revision() && !["", "*"].contains(tag));
+fn expected_revision(route: Route, parts: &Parts) -> Result<Option<(Versioned, u64)>> {
+    let tag = Some(header_of(parts, "if-match").trim()).filter(|tag| !["", "*"].contains(tag));
     let invalid = |tag| {
         Problem::new(
             ProblemKind::Malformed,
@@ -360,8 +351,8 @@ fn expected_revision(route: Route, parts: &Parts) -> Result<Option<u64>> {
             "Send the object's `ETag`, such as \"17\".",
         )
     };
-    tag.map(|tag| tag.trim_start_matches("W/").trim_matches('"').parse().map_err(|_| invalid(tag)))
-        .transpose()
+    let read = |tag| str::trim_start_matches(tag, "W/").trim_matches('"').parse().map_err(|_| invalid(tag));
+    route.versioned().zip(tag).map(|(object, tag)| Ok((object, read(tag)?))).transpose()
 }
 
 async fn wait_for_task(api: &Arc<Api>, mut task: Task, limit: Duration) -> Result<Task> {
@@ -402,7 +393,9 @@ async fn serve(
         let call = admit(own, peer, route, &parts, &names)?;
         let is_current = !route.needs_current_state() || call.node().ask(CatchUpBriefly {}).is_ok();
         let holds = |()| call.revision.map_or(Ok(()), |_| call.fresh_db().map(drop));
-        let mut reply = permit(&call.session, call.needs).and_then(holds).and_then(|()| handler(&call));
+        let checked = permit(&call.session, call.needs).and_then(holds);
+        let mut reply =
+            checked.and_then(|()| handler(&call)).map_err(|problem| call.node.effects.settle(problem));
         let is_unchanged = matches!(reply, Ok(Reply::Change(Change { changed: false, .. })));
         if route.is_audited && !is_unchanged || call.session.role < call.needs {
             let body = parse(&body).ok().filter(|_| !body.is_empty());
@@ -446,6 +439,8 @@ fn admit(api: Arc<Api>, peer: Peer, route: Route, parts: &Parts, names: &RawPath
     let names = names.iter().map(|(_, name)| name.to_owned()).collect();
     let needs = route.needs.unwrap_or(Role::Read);
     Ok(Call {
+        node: Arc::new(Tracked::new(api.node.clone())),
+        is_rehearsal: false,
         api,
         session,
         bearer: bearer.to_owned(),
@@ -469,7 +464,7 @@ pub(crate) fn permit(session: &Session, needs: Role) -> Result<()> {
         word(session.role),
         word(needs)
     );
-    Err(Problem::new(ProblemKind::Forbidden, detail, "Ask a user who has that role; nothing was changed."))
+    Err(Problem::refusal(ProblemKind::Forbidden, detail, "Ask a user who has that role."))
 }
 
 #[cfg(test)]

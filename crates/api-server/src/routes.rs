@@ -3,8 +3,8 @@
 use crate::handlers::{
     access, backups, balance, balancers, batches, cluster, control, disk_compactions, disk_imports,
     disk_moves, disks, files, groups, level, libvirt, lines, moves, networks, new_volume, nodes, quorum,
-    renames, replicas, resources, rolling_updates, schedules, shutdown, snapshots, subvolumes, types, upkeep,
-    vm_devices, vm_edits, vms, volumes, watch,
+    rehearsals, renames, replicas, resources, rolling_updates, schedules, shutdown, snapshots, subvolumes,
+    types, upkeep, vm_devices, vm_edits, vms, volumes, watch,
 };
 use crate::route::Route;
 use crate::router::{BINARY, Router, as_json, query};
@@ -110,6 +110,13 @@ fn of_cluster(router: &mut Router) {
     router.change(administer("PUT /v1/networks", "Choose the traffic of each network."), networks::put);
     router.list(read("GET /v1/settings", "List the settings."), cluster::settings);
     router.change(administer("PUT /v1/settings/{name}", "Change a setting."), cluster::put_setting);
+    router.exchange(
+        Route {
+            is_audited: false,
+            ..administer("POST /v1/rehearsals", "Check a request without carrying it out.")
+        },
+        rehearsals::run,
+    );
     router.one(read("GET /v1/validation", "Get this node's last validation report."), cluster::validation);
     router.order(operate("POST /v1/validation", "Validate nodes, networks and LUNs."), cluster::validate);
 }
@@ -135,6 +142,10 @@ fn of_nodes(router: &mut Router) {
 
 fn of_storage(router: &mut Router) {
     router.list(read("GET /v1/volumes", "List the volumes with each node's I/O mode."), volumes::list);
+    router.change(
+        administer("POST /v1/volumes", "Format a LUN, and add it as a new volume."),
+        new_volume::post,
+    );
     router.one(read("GET /v1/volumes/{name}", "Get a volume."), volumes::get);
     router.change(
         Route {
@@ -478,7 +489,7 @@ fn of_devices(router: &mut Router) {
         vm_devices::remove_disk,
     );
     router.change(
-        administer("PUT /v1/vms/{name}/cd", "Insert or eject a CD. Result: `name`, `pending`."),
+        operate("PUT /v1/vms/{name}/cd", "Insert or eject a CD. Result: `name`, `pending`."),
         vm_devices::put_cd,
     );
     router.list(read("GET /v1/vms/{name}/nics", "List a VM's network cards."), vm_devices::nics);
@@ -514,9 +525,15 @@ fn of_people(router: &mut Router) {
     router.list(administer("GET /v1/tokens", "List the API tokens."), access::tokens);
     router.exchange(administer("POST /v1/tokens", "Create an API token."), access::make_token);
     router.at_once(administer("DELETE /v1/tokens/{name}", "Revoke an API token."), access::revoke_token);
-    router.one(administer("GET /v1/web", "Get the API and console settings."), access::web);
+    router.versioned(administer("GET /v1/web", "Get the API and console settings."), access::web, |web| {
+        web.revision
+    });
     router.change(administer("PUT /v1/web", "Change the API and console settings."), access::put_web);
-    router.one(administer("GET /v1/notifications", "Get the alert recipients."), watch::notifications);
+    router.versioned(
+        administer("GET /v1/notifications", "Get the alert recipients."),
+        watch::notifications,
+        |to| to.revision.unwrap_or(0),
+    );
     router.change(administer("PUT /v1/notifications", "Set the alert recipients."), watch::put_notifications);
     router.change(
         administer("PATCH /v1/notifications", "Change some alert recipients."),

@@ -97,6 +97,9 @@ impl Backend for Simulated {
                 let applied = self.change(|bed| bed.db.apply(&ask.command.by(csv_types::NodeId(1), bed.now)));
                 Ok(json!(applied.map_err(crate::refusal)?))
             }
+            ClusterRequest::Rehearse(ask) => {
+                csv_tasks::edits::rehearse(&*self.db()?, &[*ask.command]).map(|()| Value::Null)
+            }
             ClusterRequest::ResourceTypes(ask) => {
                 let all = csv_resource_host::types::builtin().into_iter().map(|known| known.info());
                 Ok(all

@@ -21,6 +21,9 @@ fn reason(db: &ClusterDb, group: &Group, waiting: &Waiting) -> String {
         return format!("{} was lost{waits}", db.node_name(owner));
     }
     match &group.state {
+        GroupState::Offline { .. } if !group.want_online && group.last_owner.is_some() => {
+            "stopped on request".to_owned()
+        }
         GroupState::Offline { reason } => waits.unwrap_or(reason).clone(),
         GroupState::Pending if !group.want_online => "requested to be offline".to_owned(),
         GroupState::Pending | GroupState::Online => String::new(),
@@ -143,6 +146,21 @@ fn dependency(expr: Expr) -> Option<Dependency> {
     }
 }
 
+/// The state as far as the database knows it.
+pub(crate) fn vm_state(db: &ClusterDb, machine: &Resource) -> &'static str {
+    let Some(group) = db.groups.get(&machine.group) else { return "unknown" };
+    match machine.status.state {
+        _ if movement(None, db, group).is_some() => "moving",
+        ResourceState::Failed => "failed",
+        _ if group.owner.is_none() => "stopped",
+        _ if !db.group_owner_stands(group) => "unknown",
+        ResourceState::Online => "running",
+        ResourceState::OnlinePending | ResourceState::Unknown => "starting",
+        ResourceState::OfflinePending => "stopping",
+        ResourceState::Offline => "stopped",
+    }
+}
+
 pub(crate) fn vm(
     node: Option<&dyn Backend>,
     db: &ClusterDb,
@@ -152,16 +170,7 @@ pub(crate) fn vm(
     let group = names::group(db, &machine.group).map_err(Problem::not_found)?;
     let (moving, node_lost) =
         (movement(node, db, group), group.owner.is_some() && !db.group_owner_stands(group));
-    let state = match machine.status.state {
-        _ if moving.is_some() => "moving",
-        ResourceState::Failed => "failed",
-        _ if group.owner.is_none() => "stopped",
-        _ if node_lost => "unknown",
-        ResourceState::Online => "running",
-        ResourceState::OnlinePending | ResourceState::Unknown => "starting",
-        ResourceState::OfflinePending => "stopping",
-        ResourceState::Offline => "stopped",
-    };
+    let state = vm_state(db, machine);
     let is_settled =
         state == "running" && matches!(group.state, GroupState::Online | GroupState::Partial { .. });
     Ok(Vm {
@@ -189,6 +198,7 @@ pub(crate) fn vm(
         guest_error: None,
         id: db.vm_id(machine).to_string(),
         revision: machine.revision,
+        saved: false,
     })
 }
 
@@ -206,6 +216,22 @@ pub(crate) fn add_status(vm: &mut Vm, machine: &Resource, status: &GuestStatus, 
         }
         None => {}
     }
+    add_pending(vm, machine, status, role);
+}
+
+/// A saved guest resumes with the hardware that it had.
+pub(crate) fn add_saved(vm: &mut Vm, machine: &Resource, saved: &crate::saved::Saved, role: Role) {
+    let Some(properties) = saved.get(&vm.name).filter(|_| vm.state == "stopped") else { return };
+    (vm.saved, vm.reason) = (true, "its memory is saved, and the next start resumes the guest".to_owned());
+    add_pending(
+        vm,
+        machine,
+        &GuestStatus { properties: Some(properties.clone()), ..Default::default() },
+        role,
+    );
+}
+
+fn add_pending(vm: &mut Vm, machine: &Resource, status: &GuestStatus, role: Role) {
     vm.pending_changes = guest::pending_changes(machine, status);
     if let Some(properties) = status.properties.clone() {
         let running = Resource { properties, ..machine.clone() };

@@ -57,6 +57,10 @@ impl Settings {
     pub(crate) fn of(node: &dyn Backend) -> Settings {
         node.load(SETTINGS_KEY).unwrap_or_default()
     }
+
+    pub(crate) fn stored(db: &csv_cluster::db::ClusterDb) -> Settings {
+        db.properties.get(SETTINGS_KEY).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
+    }
 }
 
 fn wanted(node: &dyn Backend) -> Option<Serve> {

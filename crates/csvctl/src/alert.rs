@@ -78,6 +78,7 @@ pub(crate) fn run(command: AlertCommand, api: &Api) -> anyhow::Result<()> {
                 mail,
                 webhook: webhook.map(secret).transpose()?,
                 redirected_after_s,
+                revision: None,
             });
             if let Some(target) = unset {
                 anyhow::ensure!(!patch.sets(&target), "the {target} target is both set and unset");

@@ -148,7 +148,7 @@ impl Api {
 #[derive(Debug, clap::Args)]
 pub(crate) struct ApiArgs {
     /// HTTP method.
-    #[arg(value_parser = ["GET", "PUT", "POST", "DELETE"])]
+    #[arg(value_parser = ["GET", "PUT", "PATCH", "POST", "DELETE"])]
     method: String,
     /// Request path, such as /v1/nodes; /v1/openapi.json lists all paths.
     path: String,
@@ -200,13 +200,14 @@ pub(crate) fn run_task(command: &TaskCommand, api: &Api) -> Result<()> {
         TaskCommand::List => {
             return api.print(
                 api.get("/v1/tasks")?,
-                ["ID", "TASK", "USER", "STATE", "NOTE"],
+                ["ID", "TASK", "USER", "STATE", "STARTED", "NOTE"],
                 |task: Task| {
                     [
                         task.id,
                         task.title,
                         task.user,
                         if task.blocked { "blocked".to_owned() } else { word(task.state) },
+                        output::since(task.begun_unix_ms),
                         task.problem.map_or(task.progress, |problem| problem.detail),
                     ]
                 },

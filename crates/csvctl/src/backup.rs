@@ -272,7 +272,7 @@ pub(crate) fn run(command: BackupCommand, api: &Api) -> Result<()> {
                         either(of.base.is_some(), "incremental", "full"),
                     );
                     [
-                        of.vm,
+                        crate::output::vm_title(&of.vm, of.current_vm.as_ref()),
                         of.name,
                         created,
                         kind,

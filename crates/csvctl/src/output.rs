@@ -75,6 +75,11 @@ pub(crate) fn place(state: &str, node: Option<&String>) -> String {
     node.map_or_else(|| state.to_owned(), |node| format!("{state} on {node}"))
 }
 
+/// The VM of a snapshot or backup: its present name, followed by the one that it had if that differs.
+pub(crate) fn vm_title(then: &str, now: Option<&String>) -> String {
+    now.filter(|now| *now != then).map_or_else(|| then.to_owned(), |now| format!("{now} (was {then})"))
+}
+
 pub(crate) fn either(condition: bool, yes: &str, no: &str) -> String {
     if condition { yes } else { no }.to_owned()
 }

@@ -34,6 +34,9 @@ pub(crate) struct EnableArgs {
     /// DNS name to add to the cluster's own certificate, in addition to the node names.
     #[arg(long, value_name = "DNS", conflicts_with = "certificate")]
     name: Option<Vec<String>>,
+    /// Replace the certificate with the cluster's own, with a new key.
+    #[arg(long, conflicts_with = "certificate")]
+    new_key: bool,
     /// HTTPS port; initially 7443.
     #[arg(long)]
     port: Option<u16>,
@@ -83,14 +86,10 @@ fn role(text: &str) -> Result<Role> {
         .with_context(|| format!("unknown role {text:?}; expected read, operate or administer"))
 }
 
-fn spec(args: EnableArgs, Web { mut roles, .. }: Web) -> Result<WebSpec> {
-    for (group, given) in args.role {
-        if input::keyword(&given) == "none" {
-            roles.remove(&group)
-        } else {
-            roles.insert(group, role(&given)?)
-        };
-    }
+fn spec(args: EnableArgs) -> Result<WebSpec> {
+    let edit = |(group, given): (String, String)| {
+        Ok((group, (input::keyword(&given) != "none").then(|| role(&given)).transpose()?))
+    };
     let own = |(chain, key): (PathBuf, PathBuf)| {
         anyhow::Ok(Certificate { chain_pem: read_file(&chain)?, key_pem: read_file(&key)? })
     };
@@ -101,7 +100,9 @@ fn spec(args: EnableArgs, Web { mut roles, .. }: Web) -> Result<WebSpec> {
         enabled: Some(true),
         port: args.port,
         address: args.address,
-        roles: Some(roles),
+        roles: None,
+        role_edits: args.role.into_iter().map(edit).collect::<Result<_>>()?,
+        new_key: args.new_key,
         session_s: args.session_s,
         names: args.name,
         certificate: args.certificate.zip(args.key).map(own).transpose()?,
@@ -112,7 +113,7 @@ fn spec(args: EnableArgs, Web { mut roles, .. }: Web) -> Result<WebSpec> {
 pub(crate) fn run(command: WebCommand, api: &Api) -> Result<()> {
     let web: Web = api.get(PATH)?;
     let spec = match command {
-        WebCommand::Enable(args) => spec(args, web)?,
+        WebCommand::Enable(args) => spec(args)?,
         WebCommand::Disable => WebSpec { enabled: Some(false), ..WebSpec::default() },
         WebCommand::Show => return show(api, web),
         WebCommand::Certificate => {

@@ -2,6 +2,7 @@
 
 use crate::canonical;
 use crate::daemon::Daemon;
+use crate::engine::consensus::Failed;
 use crate::engine::groups::{outside, properties};
 use crate::engine::luns::Looker;
 use crate::engine::volumes::NOT_SHARED;
@@ -57,6 +58,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::Status(ask) => reply(ask, |_| engine().map(|engine| status(&engine, witness_at(&engine)))),
         Is::Db(ask) => reply(ask, |_| Ok(engine()?.db.read().without_secrets())),
         Is::Command(ask) => reply(ask, |ask| order(daemon, *ask.command)),
+        Is::Rehearse(ask) => reply(ask, |ask| rehearse(daemon, *ask.command)),
         Is::ResourceTypes(ask) => reply(ask, |ask| outside::resource_types(&*engine()?, ask.kind.as_deref())),
         Is::CatchUp(ask) => {
             reply(ask, |_| daemon.block_on(engine()?.consensus.see_all(LIMIT)).map_err(anyhow::Error::msg))
@@ -111,7 +113,19 @@ fn reply<R: Ask>(request: R, work: impl FnOnce(R) -> Result<R::Answer>) -> Resul
     Ok(serde_json::to_value(work(request)?)?)
 }
 
-fn order(daemon: &Daemon, mut command: Command) -> Result<Applied> {
+fn order(daemon: &Daemon, command: Command) -> Result<Applied> {
+    let command = checked(daemon, command)?;
+    Ok(daemon.block_on(daemon.engine()?.consensus.order(command, LIMIT))?)
+}
+
+fn rehearse(daemon: &Daemon, command: Command) -> Result<()> {
+    let (command, engine) = (checked(daemon, command)?, daemon.engine()?);
+    let mut copy = engine.db.read().clone();
+    Ok(copy.apply(&command.by(engine.me(), 0)).map(drop).map_err(Failed::Refused)?)
+}
+
+/// The command in its stored spelling, after the checks that the database cannot make.
+fn checked(daemon: &Daemon, mut command: Command) -> Result<Command> {
     let engine = daemon.engine()?;
     // A handler that read the database before the witness changed must not restore the previous one.
     if let Command::QuorumSet { config } = &command
@@ -128,7 +142,7 @@ fn order(daemon: &Daemon, mut command: Command) -> Result<Applied> {
         *part = properties::complete_edit(&engine.db.read(), part.clone());
         daemon.block_on(properties::check_resource(&engine, part)).map_err(BadProperties)?;
     }
-    Ok(daemon.block_on(engine.consensus.order(command, LIMIT))?)
+    Ok(command)
 }
 
 fn record_repair(daemon: &Daemon, key: String, value: Option<String>) -> Result<()> {

@@ -107,6 +107,10 @@ requests! {
         /// Only a handler builds it; the socket refuses this request.
         command: Box<csv_cluster::db::Command>,
     } -> Applied;
+    /// Fails as [`Command`] would, and changes nothing.
+    Rehearse {
+        command: Box<csv_cluster::db::Command>,
+    } -> ();
     /// Add the volume whose label this node finds under that name.
     AddVolume {
         name: String,

@@ -183,6 +183,10 @@ pub trait Services: Send + Sync + fmt::Debug {
     fn progress(&self, text: &str);
     /// Nobody waits any more for the entry point that runs.
     fn cancelled(&self) -> bool;
+    /// The verb `kill` has arrived during the running `offline` of a VM, which should no longer wait for its guest.
+    fn is_hurried(&self) -> bool {
+        false
+    }
     /// The resource has failed, or an alarm that it gave is over: tells it at once, without waiting for the next poll. Counts only while
     /// it is online.
     fn report(&self, alive: Result<(), String>);

@@ -1,6 +1,7 @@
 //! What the API needs of the node, and the ways in which it asks.
 
 use crate::Result;
+use crate::effects::Effects;
 use crate::{Ledger, Running};
 use csv_api_client::model::ClusterStatus;
 use csv_api_client::model::Problem;
@@ -46,6 +47,10 @@ pub trait Backend: Send + Sync + 'static {
     fn ledger(&self) -> &Ledger;
     /// The operation for which the requests are made.
     fn running(&self) -> Option<&Running> {
+        None
+    }
+    /// What the request or operation has changed so far.
+    fn effects(&self) -> Option<&Effects> {
         None
     }
 }
@@ -115,10 +120,27 @@ impl dyn Backend {
 
     /// Gives commands that were computed from `db`: all or none. It fails with 412 if a resource that they edit has changed since.
     pub fn order_all(&self, db: &ClusterDb, commands: Vec<Command>) -> Result<bool> {
+        self.order_unless_changed(db, &[], commands)
+    }
+
+    /// As `order_all`. It also fails with 412 if one of these properties has changed.
+    pub fn order_unless_changed(
+        &self,
+        db: &ClusterDb,
+        keys: &[&str],
+        commands: Vec<Command>,
+    ) -> Result<bool> {
         if commands.is_empty() {
             return Ok(false);
         }
-        self.order(Command::Batch(Batch { expect: revisions(db, &commands), commands, ..Batch::default() }))
+        let expect_properties =
+            keys.iter().map(|&key| (key.to_owned(), db.properties.get(key).cloned())).collect();
+        self.order(Command::Batch(Batch {
+            expect: revisions(db, &commands),
+            expect_properties,
+            commands,
+            ..Batch::default()
+        }))
     }
 
     /// Runs a verb without arguments on the node that owns the resource.
@@ -179,22 +201,29 @@ fn revisions(db: &ClusterDb, commands: &[Command]) -> BTreeMap<String, u64> {
     edited.map(|of| (of.name.clone(), of.revision)).collect()
 }
 
+/// The revision of settings that are stored in one property: a hash that a JavaScript number can hold.
+#[must_use]
+pub fn property_revision(db: &ClusterDb, key: &str) -> u64 {
+    let hash = blake3::hash(db.properties.get(key).map_or(&[], String::as_bytes));
+    hash.as_bytes()[..6].iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
 /// The problem that a refusal of the database stands for.
 pub fn refusal(refused: Refused) -> Problem {
     if let Refused::Claimed { id, .. } = &refused {
-        let next = format!("Wait for it with `csvctl task follow {id}`, or cancel it; nothing was changed.");
-        return Problem::new(ProblemKind::Conflict, refused, &next);
+        let next = format!("Wait for it with `csvctl task follow {id}`, or cancel it.");
+        return Problem::refusal(ProblemKind::Conflict, refused, &next);
     }
     if let Refused::Changed { .. } = &refused {
-        return Problem::new(
-            ProblemKind::Outdated,
-            refused,
-            "Read it again, and repeat the request; nothing was changed.",
-        );
+        return Problem::refusal(ProblemKind::Outdated, refused, "Read it again, and repeat the request.");
     }
     let is_invalid = matches!(
         refused,
         Refused::BadName { .. } | Refused::Invalid(_) | Refused::Setting(_) | Refused::NotFound { .. }
     );
-    if is_invalid { Problem::invalid(refused) } else { Problem::conflict(refused) }
+    if is_invalid {
+        Problem::invalid(refused)
+    } else {
+        Problem { unchanged: true, ..Problem::conflict(refused) }
+    }
 }

@@ -175,6 +175,7 @@ pub fn view(listed: &Listed) -> VmBackup {
         name: listed.name.clone(),
         vm: vm_name(listed),
         vm_id: listed.shelf.vm.to_string(),
+        current_vm: None,
         directory: listed.shelf.directory.display().to_string(),
         created_unix_ms: manifest.map_or(0, |manifest| manifest.created_unix_ms),
         base: manifest.and_then(|manifest| manifest.base.clone()),

@@ -11,6 +11,9 @@ use std::sync::Arc;
 pub(crate) struct Live {
     pub(crate) progress: String,
     pub(crate) percent: Option<u8>,
+    pub(crate) pace: crate::pace::Pace,
+    /// Of its helper.
+    pub(crate) bytes_per_s: Option<u64>,
     /// Includes the recorded ones.
     pub(crate) notes: Vec<String>,
     pub(crate) result: Option<String>,

@@ -12,12 +12,14 @@ pub mod backup_retention;
 pub mod backups;
 pub mod drained;
 pub mod edits;
+pub mod effects;
 pub mod guest;
 pub mod kinds;
 mod ledger;
 pub mod machine;
 mod migrate;
 pub mod names;
+mod pace;
 pub mod paths;
 pub mod placement;
 pub mod programs;
@@ -41,7 +43,7 @@ pub mod wait;
 pub mod watching;
 pub mod worker;
 
-pub use backend::{Backend, refusal};
+pub use backend::{Backend, property_revision, refusal};
 pub use ledger::Ledger;
 pub use running::Running;
 

@@ -60,6 +60,7 @@ pub(crate) fn convert(node: &dyn Backend, db: &ClusterDb) -> Result<()> {
             && !is_adopted(db, key)
         {
             let by = Requester {
+                has_effects: false,
                 user: "the cluster".to_owned(),
                 needs: Role::Administer,
                 expect: Default::default(),

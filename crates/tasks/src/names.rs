@@ -97,6 +97,12 @@ pub fn node_names(db: &ClusterDb, nodes: &[NodeId]) -> Vec<String> {
     nodes.iter().map(|node| db.node_name(*node)).collect()
 }
 
+/// The present name of each VM, by its ID.
+#[must_use]
+pub fn vms_by_id(db: &ClusterDb) -> std::collections::BTreeMap<String, String> {
+    machines(db).map(|vm| (db.vm_id(vm).to_string(), vm.name.clone())).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

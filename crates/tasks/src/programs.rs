@@ -14,8 +14,9 @@ pub fn beside(name: &str) -> PathBuf {
     std::env::current_exe().map_or_else(|_| name.into(), |own| own.with_file_name(name))
 }
 
-/// csvctl on this node, printing JSON.
+/// csvctl on this node, printing JSON. Running it counts as an effect.
 pub fn csvctl(node: &dyn Backend) -> Command {
+    node.effects().inspect(|effects| effects.record());
     let mut command = Command::new(beside("csvctl"));
     command.arg("--config").arg(node.config_path()).arg("--json");
     command

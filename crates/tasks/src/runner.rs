@@ -31,6 +31,8 @@ pub struct Requester {
     pub needs: Role,
     /// The revisions that resources must still have.
     pub expect: BTreeMap<String, u64>,
+    /// The request has changed something before its task.
+    pub has_effects: bool,
 }
 
 /// Work that only this csvd can do, since it is not a [`Kind`]. Its record gives it claims and a history.
@@ -192,6 +194,9 @@ fn open(node: &Arc<dyn Backend>, by: &Requester, record: &Operation, is_local: b
         return Ok(joined);
     }
     let task = Running::new(node, record, is_local);
+    if by.has_effects {
+        task.effects.record();
+    }
     if let Err(problem) = insert(&task, by, record) {
         let is_refused = problem.kind == ProblemKind::Conflict && record.request.is_some();
         return is_refused.then(|| same(&*node.fresh_db().ok()?)).flatten().ok_or(problem);
@@ -249,7 +254,8 @@ fn end(task: &Running, record: &Operation, outcome: Result<()>, commands: &[Comm
         Err(_) if record.is_cancelled => Ending::Cancelled,
         Err(_) => Ending::Failed,
     };
-    let (step, failure) = (record.stage.step.clone(), outcome.as_ref().err().map(to_failure));
+    let (step, failure) =
+        (record.stage.step.clone(), outcome.err().map(|problem| to_failure(&task.effects.settle(problem))));
     let stage = task.completed(Stage { step, failure, ..Stage::default() });
     commit(task, record, &OperationChange::End { hold: record.hold(), stage, ending }, commands)
 }
@@ -257,7 +263,7 @@ fn end(task: &Running, record: &Operation, outcome: Result<()>, commands: &[Comm
 /// Ends a job. Its node shows the outcome even while it cannot be recorded.
 pub(crate) fn finish(task: &Running, outcome: Result<()>) {
     if task.plain().status().is_ok_and(|status| status.cut_off.is_some()) {
-        task.show_outcome(outcome.clone());
+        task.show_outcome(outcome.clone().map_err(|problem| task.effects.settle(problem)));
     }
     if let Some(Err(problem)) = task.reload().map(|record| end(task, &record, outcome, &[])) {
         tracing::warn!(%problem, id = task.id(), "the end of a task was not recorded");
@@ -266,6 +272,9 @@ pub(crate) fn finish(task: &Running, outcome: Result<()>) {
 
 /// Advances an operation until it has ended, or has another driver.
 pub(crate) fn drive<K: Kind>(task: &Running, is_adopted: bool) {
+    if is_adopted {
+        task.effects.record();
+    }
     let steps = Vec::from_iter(K::STEPS.iter().map(|step| step.rule));
     let mut driver = Driver { task, steps, event: is_adopted.then_some(Event::Adopted), attempted: None };
     while let Some(record) = task.reload() {
@@ -311,7 +320,7 @@ impl Driver<'_> {
             Next::Enter(next) => stage(&kind, next).and_then(|stage| advance(stage, rule.can_cancel)),
             // The recorded state names all that the step may have created.
             Next::Undo(cause) => {
-                let (step, failure) = (UNDO.to_owned(), Some(to_failure(&cause)));
+                let (step, failure) = (UNDO.to_owned(), Some(to_failure(&task.effects.settle(cause))));
                 advance(
                     Stage { step, failure, can_cancel: false, obstacle: None, ..record.stage.clone() },
                     false,

@@ -1,6 +1,7 @@
 //! An operation as its driver sees it. As a [`Backend`], it gives commands under the operation's claims, and refuses all work once
 //! another driver has taken over.
 
+use crate::effects::Effects;
 use crate::ledger::Live;
 use crate::{Backend, LOOK_EVERY, Ledger, Result, refusal};
 use csv_api_client::model::{ClusterStatus, Problem};
@@ -32,6 +33,7 @@ pub struct Running {
     is_local: bool,
     live: Arc<Mutex<Live>>,
     position: Mutex<Position>,
+    pub(crate) effects: Effects,
 }
 
 #[derive(Debug, Default)]
@@ -79,7 +81,14 @@ impl Running {
         let live = Arc::new(Mutex::new(Live { notes, result, ..Live::default() }));
         node.ledger().live().insert(record.id.clone(), live.clone());
         let position = Position { turn: record.turn, ..Position::default() }.into();
-        Running { node: node.clone(), id: record.id.clone(), is_local, live, position }
+        Running {
+            node: node.clone(),
+            id: record.id.clone(),
+            is_local,
+            live,
+            position,
+            effects: Effects::default(),
+        }
     }
 
     #[must_use]
@@ -105,7 +114,15 @@ impl Running {
 
     pub fn show(&self, progress: String, percent: Option<u8>) {
         let mut live = self.live.lock();
-        (live.progress, live.percent) = (shortened(&progress, TEXT_BYTES_MAX), percent);
+        let rate =
+            live.bytes_per_s.map(|bytes| format!("{}/s of I/O", csv_node_tools::terminal::size(bytes)));
+        let left = live.pace.observe(Instant::now(), percent);
+        let parts = [Some(shortened(&progress, TEXT_BYTES_MAX)), rate, left].into_iter().flatten();
+        (live.progress, live.percent) = (Vec::from_iter(parts).join(", "), percent);
+    }
+
+    pub(crate) fn set_rate(&self, bytes_per_s: Option<u64>) {
+        self.live.lock().bytes_per_s = bytes_per_s;
     }
 
     /// Shows a percentage that needs no explanation.
@@ -333,7 +350,7 @@ impl Backend for Running {
             self.check_driver()?;
         }
         let (ClusterRequest::Command(ask), false) = (&request, self.is_local) else {
-            return self.node.cluster(request);
+            return self.effects.cluster(&*self.node, request);
         };
         let mut batch = if let Command::Batch(batch) = &*ask.command {
             batch.clone()
@@ -341,12 +358,13 @@ impl Backend for Running {
             Batch { commands: vec![(*ask.command).clone()], ..Batch::default() }
         };
         batch.hold = Some(Hold { id: self.id.clone(), turn: self.position.lock().turn });
-        self.node.cluster(request::Command { command: Box::new(Command::Batch(batch)) }.into())
+        self.effects
+            .cluster(&*self.node, request::Command { command: Box::new(Command::Batch(batch)) }.into())
     }
 
     fn volume(&self, request: &Request) -> Result<Answer> {
         self.check_driver()?;
-        self.node.volume(request)
+        self.effects.volume(&*self.node, request)
     }
 
     fn event(&self, kind: &str, text: String) {
@@ -359,5 +377,9 @@ impl Backend for Running {
 
     fn running(&self) -> Option<&Running> {
         Some(self)
+    }
+
+    fn effects(&self) -> Option<&Effects> {
+        Some(&self.effects)
     }
 }

@@ -14,12 +14,22 @@ pub(crate) struct StallWatch {
     bytes: u64,
     advanced_at: Instant,
     sampled_at: Instant,
+    sampled_bytes: u64,
     pub(crate) is_stalled: bool,
+    /// Reads and writes together, between the last two samples.
+    pub(crate) bytes_per_s: Option<u64>,
 }
 
 impl StallWatch {
     pub(crate) fn new(now: Instant) -> StallWatch {
-        StallWatch { bytes: 0, advanced_at: now, sampled_at: now, is_stalled: false }
+        StallWatch {
+            bytes: 0,
+            advanced_at: now,
+            sampled_at: now,
+            sampled_bytes: 0,
+            is_stalled: false,
+            bytes_per_s: None,
+        }
     }
 
     /// Returns the new state if it has changed. `transferred` is a counter of bytes, which is read only every few seconds.
@@ -28,6 +38,9 @@ impl StallWatch {
             return None;
         }
         let bytes = transferred();
+        // The counter falls when a process of the group exits.
+        let growth = bytes.checked_sub(std::mem::replace(&mut self.sampled_bytes, bytes));
+        self.bytes_per_s = growth.map(|bytes| bytes / now.duration_since(self.sampled_at).as_secs());
         self.sampled_at = now;
         if bytes.abs_diff(self.bytes) >= PROGRESS_BYTES_MIN {
             (self.bytes, self.advanced_at) = (bytes, now);

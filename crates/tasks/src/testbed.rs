@@ -52,7 +52,7 @@ impl Node {
 }
 
 pub(crate) fn root() -> Requester {
-    Requester { user: "root".into(), needs: Role::Administer, expect: Default::default() }
+    Requester { user: "root".into(), needs: Role::Administer, expect: Default::default(), has_effects: false }
 }
 
 impl Backend for Node {

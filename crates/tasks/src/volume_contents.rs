@@ -107,7 +107,6 @@ pub fn check_removal(node: &dyn Backend, volume: &Volume, is_forced: bool) -> Re
         }
         Some(_) | None => return Ok(contents.map(|found| found.summary).unwrap_or_default()),
     };
-    let next =
-        format!("Bring it online and {remedy}, or remove it anyway with --force; nothing was changed.");
-    Err(Problem::new(ProblemKind::Conflict, format!("cannot remove {name}: {why}"), &next))
+    let next = format!("Bring it online and {remedy}, or remove it anyway with --force.");
+    Err(Problem::refusal(ProblemKind::Conflict, format!("cannot remove {name}: {why}"), &next))
 }

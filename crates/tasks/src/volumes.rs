@@ -33,7 +33,7 @@ pub fn until(
         if is_so(volume) {
             return Ok(volume.clone());
         }
-        let text = format!("{name} is {}: {}", volume.state, volume.state.reason());
+        let text = format!("{} is {}: {}", volume.directory(), volume.state, volume.state.reason());
         if begun.elapsed() > ARRIVE_LIMIT || matches!(volume.state, VolumeState::Failed { .. }) {
             return Err(Problem::conflict(text));
         }
@@ -61,9 +61,11 @@ pub fn arrive(node: &dyn Backend, before: &db::Volume, to: NodeId, task: &Runnin
     let Some(other) = until(node, &before.name, task, has_ended)?.owner.filter(|owner| *owner != to) else {
         return Ok(());
     };
+    let db = node.db()?;
     Err(Problem::conflict(format!(
-        "the move was aborted and {} is on {}",
-        before.name,
-        node.db()?.node_name(other)
+        "the move was aborted and {} is on {}; `csvctl events` shows why {} did not take it",
+        before.directory(),
+        db.node_name(other),
+        db.node_name(to)
     )))
 }

@@ -76,7 +76,11 @@ pub fn follow_helper<T: DeserializeOwned>(
     show: &dyn Fn(&str, Option<u8>),
 ) -> Result<T> {
     node.check_wanted()?;
-    node.ledger().helpers.run(|| supervise_helper(node, volume, operation, limit_s, show))
+    let effects = node.effects().filter(|_| !operation.is_query());
+    let outcome = node.ledger().helpers.run(|| supervise_helper(node, volume, operation, limit_s, show));
+    node.running().inspect(|task| task.set_rate(None));
+    effects.inspect(|effects| effects.record_unless_refused(&outcome));
+    outcome
 }
 
 fn supervise_helper<T: DeserializeOwned>(
@@ -102,6 +106,7 @@ fn supervise_helper<T: DeserializeOwned>(
     let supervise = &mut || {
         node.ledger().helpers.check()?;
         let change = is_watched.then(|| watch.observe(Instant::now(), || transferred_by(group))).flatten();
+        node.running().inspect(|task| task.set_rate(watch.bytes_per_s));
         change.map_or(Ok(()), record).and_then(|()| node.check_wanted())
     };
     let reply =

@@ -386,6 +386,13 @@ pub fn domain_images(definition: &str) -> Vec<Image> {
     document.descendants().filter(|node| node.has_tag_name("disk")).filter_map(image).collect()
 }
 
+/// Where a built-in VM may have a saved state: each state, followed by its description.
+#[must_use]
+pub fn saved_state_files(name: &str, properties: &Properties) -> Vec<PathBuf> {
+    let states = qemu::kept_files(name, properties).unwrap_or_default().1;
+    states.into_iter().flat_map(|state| [state.clone(), qemu::metadata_path(&state)]).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -31,5 +31,7 @@ pub mod reply;
 mod stall;
 pub mod vm_copy;
 
+const HURRIED: &str = "powering off the guest on request, before it has shut down";
+
 /// The verb of both VM types by which a group waits for a guest to boot, and its help.
 pub const PING_AGENT: (&str, &str) = ("ping-agent", "fail unless the guest agent responds: {}");

@@ -77,10 +77,10 @@ impl Csvd {
     async fn send(&self, request: Builder, body: Body) -> Result<Response> {
         let request = request.body(body).map_err(Problem::internal)?;
         let stream = tokio::net::UnixStream::connect(&self.0).await.map_err(|error| {
-            Problem::new(
+            Problem::refusal(
                 ProblemKind::Unavailable,
                 format!("csvd of this node cannot be reached: {error}"),
-                "Nothing was changed. Try again, or use another node.",
+                "Try again, or use another node.",
             )
         })?;
         let unknown = |error| {

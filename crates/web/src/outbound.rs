@@ -2,7 +2,9 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use csv_api_client::model::{Mail, Notice};
+use lettre::address::Envelope;
 use lettre::message::header::ContentType;
+use lettre::transport::smtp;
 use lettre::{Message, SmtpTransport, Transport};
 use std::time::Duration;
 
@@ -29,6 +31,7 @@ pub(crate) fn webhook(url: &str, notice: &Notice) -> Result<()> {
     Ok(())
 }
 
+/// Prints the recipients that were rejected, if it has reached others.
 pub(crate) fn mail(mail: &Mail, notice: &Notice) -> Result<()> {
     let address = |text: &String| text.parse().with_context(|| format!("{text:?} is not a mail address"));
     let subject: String = notice.text.chars().take_while(|c| *c != '\n').take(SUBJECT_CHARS_MAX).collect();
@@ -44,7 +47,24 @@ pub(crate) fn mail(mail: &Mail, notice: &Notice) -> Result<()> {
         .context("the mail server's URL is not understood")?
         .timeout(Some(LIMIT))
         .build();
-    server.send(&message.body(notice.text.clone())?).map(drop).context("cannot deliver to the mail server")
+    let message = message.body(notice.text.clone())?;
+    let is_rejection = |error: &smtp::Error| error.is_permanent() || error.is_transient();
+    match server.send(&message) {
+        Err(error) if is_rejection(&error) => {}
+        sent => return sent.map(drop).context("cannot deliver to the mail server"),
+    }
+    // One rejected address fails the whole transaction.
+    let (all, text, mut rejected) = (message.envelope(), message.formatted(), Vec::new());
+    for to in all.to() {
+        let sent = server.send_raw(&Envelope::new(all.from().cloned(), vec![to.clone()])?, &text);
+        rejected.extend(sent.err().map(|error| format!("{to} ({error})")));
+    }
+    let list = csv_types::input::one_line(&rejected.join(", "));
+    ensure!(rejected.len() < all.to().len(), "cannot deliver to the mail server for {list}");
+    if !rejected.is_empty() {
+        println!("the mail server has rejected {list}; the other recipients have got the mail");
+    }
+    Ok(())
 }
 
 /// A password never crosses the network in clear, so STARTTLS is required with one unless the server is on this host.

@@ -86,10 +86,10 @@ impl Asked {
 
     fn check_same_site(&self) -> Result<()> {
         if self.is_cross_site() {
-            return Err(Problem::new(
+            return Err(Problem::refusal(
                 ProblemKind::Forbidden,
                 "this request comes from a page on another site",
-                "Use the console, or a token; nothing was changed.",
+                "Use the console, or a token.",
             ));
         }
         Ok(())
@@ -165,10 +165,10 @@ impl Site {
         match tokio::time::timeout(CLIENT_LIMIT, read(body)).await {
             Ok(Some(body)) => self.route(&Asked { from, head, body }).await,
             Ok(None) => Err(Problem::too_large()),
-            Err(_) => Err(Problem::new(
+            Err(_) => Err(Problem::refusal(
                 ProblemKind::SlowRequest,
                 "the request body did not arrive in time",
-                "Send it again; nothing was changed.",
+                "Send it again.",
             )),
         }
     }

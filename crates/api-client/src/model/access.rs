@@ -80,6 +80,12 @@ pub struct Web {
     pub certificate_sha256: String,
     pub certificate_ends_unix_ms: u64,
     pub oidc_issuer: Option<String>,
+    /// The names that were requested for the cluster's own certificate. Null if another one is served.
+    #[serde(default)]
+    pub names: Option<Vec<String>>,
+    /// For `If-Match`.
+    #[serde(default)]
+    pub revision: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -91,8 +97,13 @@ pub struct WebSpec {
     pub port: Option<u16>,
     /// A floating address with its prefix length, which the group `console` keeps on a healthy node.
     pub address: Option<String>,
+    /// Replaces all assignments.
     #[serde(default, deserialize_with = "typed::keyword")]
     pub roles: Option<BTreeMap<String, Role>>,
+    /// Changes the assignments of these groups only. Null removes one.
+    #[serde(default, deserialize_with = "typed::keyword", skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, RoleEdit>)]
+    pub role_edits: BTreeMap<String, Option<Role>>,
     /// Session lifetime, from 1 second to 7 days.
     #[serde(default, deserialize_with = "typed::seconds")]
     #[schema(value_type = Option<Quantity>)]
@@ -100,10 +111,17 @@ pub struct WebSpec {
     /// Use a cluster-generated certificate for these names in addition to those of the nodes. It is regenerated when they
     /// change, and in its last 30 days.
     pub names: Option<Vec<String>>,
+    /// Replace the certificate with a cluster-generated one that has a new key.
+    #[serde(default, deserialize_with = "typed::switch", skip_serializing_if = "std::ops::Not::not")]
+    pub new_key: bool,
     pub certificate: Option<Certificate>,
     /// An empty issuer disables OpenID Connect.
     pub oidc: Option<Oidc>,
 }
+
+/// A role, or null to remove it.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct RoleEdit(pub Option<Role>);
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

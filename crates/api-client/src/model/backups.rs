@@ -93,6 +93,9 @@ pub struct VmBackup {
     /// The VM's name at that time.
     pub vm: String,
     pub vm_id: String,
+    /// The VM's present name, if it is in this cluster. Only lists have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub current_vm: Option<String>,
     /// Where its files are.
     pub directory: String,
     /// 0 if its manifest cannot be read.

@@ -20,7 +20,7 @@ pub struct Cluster {
     pub quorum: Quorum,
 }
 
-/// How many of the total are up, online or running.
+/// How many of the total work. One that an alert shows to be out of service does not.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Tally {
     pub working: usize,
@@ -290,6 +290,9 @@ pub enum AlertKind {
     ImageDeleted,
     VmStorageOffline,
     VolumeStalled,
+    VmPaused,
+    VmFrozen,
+    VolumeMaintenance,
     VolumeFilling,
     QuorumAtRisk,
     NoFencing,
@@ -325,6 +328,9 @@ pub struct Notifications {
     #[serde(default, deserialize_with = "typed::seconds")]
     #[schema(value_type = Option<Quantity>)]
     pub redirected_after_s: Option<u32>,
+    /// For `If-Match`. It is ignored in a request's body.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]

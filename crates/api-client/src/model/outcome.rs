@@ -16,6 +16,18 @@ pub struct Problem {
     pub detail: String,
     /// What to do next.
     pub next: String,
+    /// The request was refused before its first effect. Otherwise a part of it may have been applied.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unchanged: bool,
+}
+
+const UNCHANGED: &str = "Nothing was changed.";
+
+/// Removes the number that follows the description of a system error.
+fn without_error_numbers(text: &str) -> String {
+    let mut parts = text.split(" (os error ");
+    let first = parts.next().unwrap_or_default();
+    parts.fold(first.to_owned(), |all, part| all + part.split_once(')').map_or(part, |(_, rest)| rest))
 }
 
 impl Problem {
@@ -24,7 +36,23 @@ impl Problem {
 
     pub fn new(kind: ProblemKind, detail: impl std::fmt::Display, next: &str) -> Problem {
         let title = ProblemKind::TITLES.iter().find(|(of, _)| *of == kind).map_or("", |(_, title)| title);
-        Problem { title: title.to_owned(), kind, detail: format!("{detail:#}"), next: next.to_owned() }
+        let detail = without_error_numbers(&format!("{detail:#}"));
+        Problem { title: title.to_owned(), kind, detail, next: next.to_owned(), unchanged: false }
+    }
+
+    /// A check has failed. Only this says that nothing was changed, and the API withdraws that if the request has had an effect.
+    pub fn refusal(kind: ProblemKind, detail: impl std::fmt::Display, next: &str) -> Problem {
+        Problem { unchanged: true, ..Problem::new(kind, detail, format!("{next} {UNCHANGED}").trim_start()) }
+    }
+
+    /// The same problem, for a request that has already had an effect.
+    #[must_use]
+    pub fn after_effect(self) -> Problem {
+        Problem {
+            next: self.next.strip_suffix(UNCHANGED).unwrap_or(&self.next).trim_end().to_owned(),
+            unchanged: false,
+            ..self
+        }
     }
 
     /// The HTTP status of its response.
@@ -35,16 +63,16 @@ impl Problem {
 
     /// csv-web and csvd both read bodies, and refuse them in the same words.
     pub fn no_json(error: impl std::fmt::Display) -> Problem {
-        Problem::new(
+        Problem::refusal(
             ProblemKind::Malformed,
             format!("the body is not a JSON object: {error}"),
-            "Correct the request; nothing was changed.",
+            "Correct the request.",
         )
     }
 
     /// The request is well formed, and asks for something that cannot be.
     pub fn invalid(detail: impl std::fmt::Display) -> Problem {
-        Problem::new(ProblemKind::Invalid, detail, "Correct the request; nothing was changed.")
+        Problem::refusal(ProblemKind::Invalid, detail, "Correct the request.")
     }
 
     pub fn not_found(detail: impl std::fmt::Display) -> Problem {
@@ -61,10 +89,10 @@ impl Problem {
     }
 
     pub fn no_majority(detail: impl std::fmt::Display) -> Problem {
-        Problem::new(
+        Problem::refusal(
             ProblemKind::Unavailable,
             detail,
-            "Nothing was changed. Try another node, or bring nodes back up until the cluster has quorum.",
+            "Try another node, or bring nodes back up until the cluster has quorum.",
         )
     }
 
@@ -224,4 +252,23 @@ pub struct Precondition {
     /// With false, only create the object. With true, only change it.
     #[serde(default, deserialize_with = "super::typed::switch")]
     pub exists: Option<bool>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_refusal_before_the_first_effect_says_that_nothing_was_changed() {
+        let refusal = Problem::invalid("no");
+        assert!(refusal.unchanged && refusal.next.ends_with(UNCHANGED));
+        let late = refusal.after_effect();
+        assert_eq!((late.unchanged, late.next.as_str()), (false, "Correct the request."));
+    }
+
+    #[test]
+    fn a_system_error_has_no_number() {
+        let detail = format!("cannot write a: {}; try b", std::io::Error::from_raw_os_error(28));
+        assert_eq!(Problem::conflict(detail).detail, "cannot write a: No space left on device; try b");
+    }
 }

@@ -1,6 +1,5 @@
 //! Edits that name only what they change.
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
@@ -29,9 +28,9 @@ impl Patch {
         self.0.entry(field).or_insert(Value::Null);
     }
 
-    /// # Errors
-    /// A field is unknown, has the wrong type, or cannot be cleared.
-    pub fn apply<T: Serialize + DeserializeOwned>(&self, to: &T) -> serde_json::Result<T> {
+    /// The fields of `to` after the edit.
+    #[must_use]
+    pub fn apply(&self, to: &impl Serialize) -> Map<String, Value> {
         let mut fields = fields_of(to);
         for (name, value) in &self.0 {
             // A null for an absent field stays, so that a misspelt name is reported.
@@ -39,7 +38,7 @@ impl Patch {
                 fields.insert(name.clone(), value.clone());
             }
         }
-        serde_json::from_value(fields.into())
+        fields
     }
 }
 

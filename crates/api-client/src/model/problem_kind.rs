@@ -22,7 +22,7 @@ pub enum ProblemKind {
     Invalid = 422,
     Busy = 429,
     Internal = 500,
-    /// Quorum, a node or a volume is missing, and nothing was changed.
+    /// Quorum, a node or a volume is missing.
     Unavailable = 503,
     /// The change may have been applied.
     OutcomeUnknown = 504,

@@ -77,6 +77,9 @@ pub struct Snapshot {
     pub held: bool,
     /// It is a copy of a snapshot of another volume.
     pub received: bool,
+    /// The present name of its VM, if that is in this cluster. Only lists have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub current_vm: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -392,6 +395,9 @@ impl ScheduleSpec {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Schedule {
     pub name: String,
+    /// For `If-Match`.
+    #[serde(default)]
+    pub revision: u64,
     pub spec: ScheduleSpec,
     /// When its newest snapshot was taken. With several VMs, this and the following fields describe the one that is worst off.
     pub last_unix_ms: Option<u64>,

@@ -17,7 +17,7 @@ pub struct Vm {
     pub memory_mib: u64,
     pub cpus: u64,
     pub moving: Option<Movement>,
-    /// Edits that take effect at the next cold start. Null when the guest is not running or cannot be queried.
+    /// Edits that take effect at the next cold start. Null when the guest is neither running nor saved, or cannot be queried.
     #[serde(default)]
     pub pending_changes: Option<Vec<PendingChange>>,
     /// Its resource type: `VirtualMachine` or `LibvirtDomain`.
@@ -41,6 +41,9 @@ pub struct Vm {
     /// Changes with each edit. Send it as `If-Match: "REVISION"` to change the VM only if nobody else has.
     #[serde(default)]
     pub revision: u64,
+    /// It is stopped, and its next start resumes a saved guest.
+    #[serde(default)]
+    pub saved: bool,
 }
 
 /// A property whose configured value differs from the one that the guest runs with. Null means not set.

@@ -195,6 +195,29 @@ pub struct VolumeFormat {
     pub without_reservations: bool,
 }
 
+/// A volume with an empty file system.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewVolume {
+    #[serde(deserialize_with = "typed::trimmed")]
+    pub name: String,
+    pub format: VolumeFormat,
+    #[serde(default)]
+    pub preferred: Vec<String>,
+}
+
+/// A request to create something, which is checked and not carried out.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Rehearsal {
+    /// As `POST /v1/volumes`.
+    Volume(NewVolume),
+    /// As `PUT /v1/vms/{name}?exists=false`.
+    Vm { name: String, spec: Box<super::VmSpec> },
+    /// As `PUT /v1/volumes/{volume}/disks/{file}?exists=false`.
+    Disk { volume: String, file: String, spec: DiskSpec },
+}
+
 /// The mode and I/O counters of a volume on one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(value_type = Object)]

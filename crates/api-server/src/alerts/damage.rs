@@ -10,7 +10,7 @@ pub(super) fn alerts(db: &ClusterDb) -> Vec<Alert> {
     let damaged = db.volumes.keys().filter_map(|name| Some((name, damage(db, name)?)));
     damaged
         .map(|(name, what)| {
-            let text = format!("The file system of {name} is damaged: {what}");
+            let text = format!("The file system of {} is damaged: {what}", db.volumes[name].directory());
             let next = format!(
                 "The volume cannot be moved, and a failover may fail. As soon as possible, {}.",
                 repair_advice(name)

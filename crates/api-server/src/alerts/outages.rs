@@ -67,7 +67,7 @@ pub(super) fn hanging_path(facts: &Facts, volume: &Volume) -> Option<Alert> {
     let stalled =
         reports.filter(|(_, report)| report.volumes.get(&volume.name).is_some_and(|of| of.path_stalled));
     let nodes: Vec<String> = stalled.map(|(node, _)| facts.db.node_name(*node)).collect();
-    let text = format!("I/O to the LUN of {} hangs on {}", volume.name, listed(&nodes));
+    let text = format!("I/O to the LUN of {} hangs on {}", volume.directory(), listed(&nodes));
     let next = "Check the array and the paths of these nodes. Their guests wait for their disks; a node that hangs alone is fenced.";
     (!nodes.is_empty()).then(|| alert(AlertKind::VolumeStalled, &volume.name, text, next))
 }

@@ -52,9 +52,11 @@ pub(crate) fn revoke_token(call: &Call) -> Result<Change> {
 }
 
 pub(crate) fn web(call: &Call) -> Result<Web> {
-    call.node().db()?;
-    let Settings { enabled, port, roles, session_s, certificate, oidc, .. } = Settings::of(call.node());
+    let db = call.node().db()?;
+    let Settings { enabled, port, roles, session_s, certificate, oidc, names, .. } = Settings::stored(&db);
     Ok(Web {
+        revision: csv_tasks::property_revision(&db, SETTINGS_KEY),
+        names,
         enabled,
         port,
         roles,
@@ -67,9 +69,9 @@ pub(crate) fn web(call: &Call) -> Result<Web> {
 }
 
 pub(crate) fn put_web(call: &Call, spec: WebSpec) -> Result<Change> {
-    let (db, address) = (call.node().fresh_db()?, spec.address.clone());
+    let (db, address) = (call.fresh_db()?, spec.address.clone());
     let opens_port = spec.port.is_some() || spec.enabled == Some(true);
-    let mut settings = changed(Settings::of(call.node()), spec)?;
+    let mut settings = changed(Settings::stored(&db), spec)?;
     let port = opens_port.then_some(settings.port);
     ports::check(ports::WEB, &db, &db.settings, call.node().config().cluster_port, port)?;
     let kept = db.resources.get(ADDRESS).and_then(|resource| resource.properties.get("address"));
@@ -92,7 +94,7 @@ pub(crate) fn put_web(call: &Call, spec: WebSpec) -> Result<Change> {
     }
     let is_new = matches!(commands.last(), Some(Command::ResourceAdd { .. }));
     commands.extend(call.node().to_store(SETTINGS_KEY, &settings));
-    let changed = call.node().order_all(&db, commands)?;
+    let changed = call.node().order_unless_changed(&db, &[SETTINGS_KEY], commands)?;
     if is_new { Ok(Change { changed, ..groups::switch(call, GROUP, true)? }) } else { Ok(changed.into()) }
 }
 
@@ -103,7 +105,16 @@ fn changed(mut settings: Settings, spec: WebSpec) -> Result<Settings> {
     }
     settings.enabled = spec.enabled.unwrap_or(settings.enabled);
     settings.port = spec.port.unwrap_or(settings.port);
-    settings.roles = spec.roles.unwrap_or(settings.roles);
+    let mut roles = spec.roles.unwrap_or_else(|| settings.roles.clone());
+    for (group, role) in spec.role_edits {
+        roles.remove(&group);
+        roles.extend(role.map(|role| (group, role)));
+    }
+    roles
+        .keys()
+        .filter(|group| !settings.roles.contains_key(*group))
+        .try_for_each(|group| check_group(group))?;
+    settings.roles = roles;
     settings.session_s = spec.session_s.unwrap_or(settings.session_s);
     if let Some(oidc) = spec.oidc.as_ref().filter(|oidc| !oidc.issuer.is_empty()) {
         crate::recipients::check_url("the issuer", &oidc.issuer, &["https"])?;
@@ -114,7 +125,13 @@ fn changed(mut settings: Settings, spec: WebSpec) -> Result<Settings> {
     }
     settings.oidc = spec.oidc.or(settings.oidc).filter(|oidc| !oidc.issuer.is_empty());
     spec.names.iter().flatten().try_for_each(|name| certificate::check_name(name))?;
-    settings.names = spec.names.or(settings.names);
+    if spec.new_key && spec.certificate.is_some() {
+        return Err(Problem::invalid("a new key cannot be generated for your own certificate"));
+    }
+    if spec.new_key || spec.names.is_some() && spec.names != settings.names {
+        (settings.names, settings.made_for) =
+            (Some(spec.names.or(settings.names).unwrap_or_default()), Vec::new());
+    }
     if let Some(own) = spec.certificate {
         certificate::check(&own)?;
         (settings.certificate, settings.names, settings.made_for) = (own, None, Vec::new());
@@ -128,6 +145,19 @@ fn changed(mut settings: Settings, spec: WebSpec) -> Result<Settings> {
     Ok(settings)
 }
 
+/// Refuses a name that no user's group can have. A provider's groups may be named in any way.
+fn check_group(group: &str) -> Result<()> {
+    let of_provider = group.strip_prefix("oidc:");
+    let name = of_provider.unwrap_or(group);
+    let is_plain = !name.is_empty() && name == name.trim() && !name.contains(char::is_control);
+    if is_plain && (of_provider.is_some() || !name.starts_with('@') && !name.contains([',', ':'])) {
+        return Ok(());
+    }
+    Err(Problem::invalid(format!(
+        "{group:?} is not the name of a group; give one group without @, such as admins, or oidc:NAME for one at the provider"
+    )))
+}
+
 /// Makes the cluster's certificate anew if it lacks a name or is about to end.
 fn renew_certificate(settings: &mut Settings, db: &ClusterDb, address: Option<&String>) -> Result<()> {
     let Some(mut names) = settings.names.clone().filter(|_| settings.enabled) else { return Ok(()) };
@@ -139,4 +169,21 @@ fn renew_certificate(settings: &mut Settings, db: &ClusterDb, address: Option<&S
         (settings.certificate, settings.made_for) = (certificate::make(&db.name, &names)?, names);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_role_needs_a_group_that_can_exist() {
+        assert!(
+            ["@team", "a,b", "oidc:", "", " a", "OIDC:a"].iter().all(|group| check_group(group).is_err())
+        );
+        assert!(
+            ["night shift", "ops@ad.example", "oidc:cn=a,dc=b"]
+                .iter()
+                .all(|group| check_group(group).is_ok())
+        );
+    }
 }

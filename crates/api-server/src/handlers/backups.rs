@@ -36,7 +36,9 @@ pub(crate) fn targets(call: &Call) -> Result<Vec<String>> {
 pub(crate) fn list(call: &Call) -> Result<Vec<VmBackup>> {
     let (BackupFilter { directory, vm }, db) = (call.query()?, call.node().db()?);
     let shelves = backups::list(call.node(), &db, &backups::directory(&directory)?, vm.as_deref())?;
-    Ok(shelves.iter().flatten().map(backups::view).collect())
+    let names = crate::names::vms_by_id(&db);
+    let named = |backup: VmBackup| VmBackup { current_vm: names.get(&backup.vm_id).cloned(), ..backup };
+    Ok(shelves.iter().flatten().map(backups::view).map(named).collect())
 }
 
 /// The directory in its one spelling, and the backups of each selected VM, of which there is at least one.
@@ -50,6 +52,11 @@ fn select(
     let directory = backups::directory(typed)?;
     let mut shelves = backups::list(call.node(), &db, &directory, vm)?;
     shelves.retain(|shelf| backup.is_none_or(|name| shelf.iter().any(|listed| listed.name == *name)));
+    // Another VM may have taken the name of the one that was backed up.
+    if let (true, Some(vm), Some(name)) = (shelves.is_empty(), vm, backup) {
+        shelves = backups::list(call.node(), &db, &directory, None)?;
+        shelves.retain(|shelf| shelf.iter().map(backups::view).any(|of| of.name == *name && of.vm == vm));
+    }
     if shelves.is_empty() {
         let (name, of) = (backup.map(|name| format!(" {name:?}")), vm.map(|vm| format!(" of {vm}")));
         return Err(Problem::not_found(format!(

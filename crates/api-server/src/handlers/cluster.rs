@@ -2,40 +2,29 @@
 
 use super::JOIN_TOKEN_VALID_S;
 use crate::call::Call;
-use crate::guests::Freshness;
 use crate::{Result, ports, programs, unix_ms};
 use csv_api_client::model::{
     Backup, Change, Cluster, ClusterSpec, ClusterStatus, JoinToken, NewJoinToken, Output, Problem, Role,
-    Setting, SettingSpec, Tally, Validation,
+    Setting, SettingSpec, Validation,
 };
 use csv_cluster::db::Claim;
-use csv_cluster::db::{Command, SettingEntry, Settings, VolumeState, redact};
+use csv_cluster::db::{Command, SettingEntry, Settings, redact};
 use csv_node_tools::request;
-use csv_tasks::placement::Waiting;
 use csv_tasks::runner::Job;
 
 const JOIN_TOKEN_VALID_S_MAX: u64 = 365 * 86_400;
 const JOIN_TOKEN_USES_MAX: u32 = 64;
 const VALIDATION_LIMIT_S: u32 = 900;
 
-fn tally(working: impl Iterator<Item = bool>) -> Tally {
-    working.fold(Tally { working: 0, all: 0 }, |sum, works| Tally {
-        working: sum.working + usize::from(works),
-        all: sum.all + 1,
-    })
-}
-
 pub(crate) fn get(call: &Call) -> Result<Cluster> {
     let facts = call.api.facts()?;
+    let alerts = facts.alerts();
+    let [nodes, volumes, vms] = facts.tallies(&alerts);
     Ok(Cluster {
-        alerts: facts.alerts(),
-        nodes: tally(facts.db.nodes.values().map(csv_cluster::db::Node::is_up)),
-        volumes: tally(facts.db.volumes.values().map(|volume| volume.state == VolumeState::Online)),
-        vms: tally(super::vms::all(call, &facts.db, &Waiting::new(), Freshness::Cached)?.iter().map(|vm| {
-            vm.state == "running"
-                || vm.state == "frozen"
-                || vm.state == "moving" && vm.resource_state == "online"
-        })),
+        alerts,
+        nodes,
+        volumes,
+        vms,
         name: facts.status.name,
         node: facts.status.node,
         stale_since_unix_ms: facts.status.stale_since_unix_ms,

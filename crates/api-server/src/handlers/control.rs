@@ -3,17 +3,19 @@
 use super::{resources, types, vms};
 use crate::call::Call;
 use crate::guest::STATUS;
-use crate::{Result, audit, router, views};
+use crate::{Result, audit, names, router, views};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Control, Output, Problem, Role, VmStats};
 use csv_cluster::db::{ClusterDb, Resource};
+use csv_file_helper::files::DiskStep;
 use csv_node_tools::request;
-use csv_tasks::placement;
+use csv_tasks::vm_disks::Guest;
+use csv_tasks::{edits, placement};
 use serde_json::json;
 
 const OPERATOR_VM_VERBS: [&str; 4] = ["pause", "resume", "reset", "powerdown"];
 /// Verbs of our own types that only read.
-const QUERIES: [&str; 7] = ["paths", "holders", "lookup", "pid", "show", "stats", "users"];
+const QUERIES: [&str; 8] = ["paths", "holders", "log", "lookup", "pid", "show", "stats", "users"];
 
 pub(crate) fn run(call: &Call, mut control: Control) -> Result<Output> {
     let db = call.node().db()?;
@@ -28,6 +30,15 @@ pub(crate) fn run(call: &Call, mut control: Control) -> Result<Output> {
         audit::record(call, "POST", Some(json!({ "verb": verb })), &permitted);
     }
     permitted?;
+    // No node has a stopped VM, so none could run the verb.
+    if verb == "discard-saved" && resource.kind == names::MACHINE && !edits::is_active(&db, resource) {
+        edits::check_stopped(&db, resource)?;
+        call.node().check_unclaimed(&db, |claim| claim.vm() == Some(&resource.name))?;
+        let guest = Guest::of(call.node(), db.clone(), &resource.name)?;
+        let discarded: bool = guest.on_volumes(DiskStep::DiscardSaved)?;
+        call.api.saved.invalidate();
+        return Ok(Output { output: json!({ "discarded": discarded }) });
+    }
     Ok(Output {
         output: call.node().ask(request::Control {
             resource: resource.name.clone(),

@@ -119,7 +119,27 @@ pub(crate) fn luns(call: &Call) -> Result<Vec<Lun>> {
             luns.insert(lun.device.clone(), lun);
         }
     }
-    Ok(luns.into_values().collect())
+    let mut luns = Vec::from_iter(luns.into_values());
+    let is_unclear =
+        |lun: &&mut Lun| lun.used_by.as_deref().is_none_or(|used| ["xfs", "ext4"].contains(&used));
+    let unclear = Vec::from_iter(luns.iter_mut().filter(is_unclear));
+    let found = contents(call, unclear.iter().map(|lun| PathBuf::from(&lun.device)).collect())?;
+    unclear.into_iter().zip(found).for_each(|(lun, found)| lun.used_by = found);
+    Ok(luns)
+}
+
+/// What each device holds, unless it is blank.
+pub(super) fn contents(call: &Call, devices: Vec<PathBuf>) -> Result<Vec<Option<String>>> {
+    if devices.is_empty() {
+        Ok(Vec::new())
+    } else {
+        in_helper(call.node(), "", Operation::ProbeLuns(devices), LOOK_LIMIT_S)
+    }
+}
+
+/// Whether the path is a directory, unless nothing is there.
+pub(super) fn is_directory(call: &Call, path: PathBuf) -> Result<Option<bool>> {
+    in_helper(call.node(), "", Operation::ProbePath(path), LOOK_LIMIT_S)
 }
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Disk>> {

@@ -27,24 +27,30 @@ pub(crate) fn put(call: &Call, spec: NetworksSpec) -> Result<Change> {
         db.properties.get(UNUSED_KEY).iter().flat_map(|all| all.split(',')).map(str::to_owned).collect();
     for (network, is_excluded) in spec.excluded {
         let network = name(&network)?;
-        if is_excluded && data.iter().chain(&migration).any(|chosen| *chosen == network) {
-            let detail = format!("cannot exclude {network}: it is selected for data or migration");
-            return Err(Problem::new(
-                ProblemKind::Conflict,
-                detail,
-                "First select another network, or any, with `csvctl network use`.",
-            ));
+        let is_own = |addr| db.nodes.values().any(|node| node.addr == addr);
+        let members = &known(&all, &network).map_err(Problem::invalid)?.nodes;
+        if is_excluded && !unused.contains(&network) && members.iter().any(|member| is_own(member.addr)) {
+            let detail =
+                format!("cannot exclude {network}: the cluster knows its nodes by their addresses in it");
+            let next = "To move traffic off it, choose another network with `csvctl network use`.";
+            return Err(Problem::refusal(ProblemKind::Conflict, detail, next));
         }
         unused.remove(&network);
         unused.extend(is_excluded.then_some(network));
+    }
+    if let Some(network) = data.iter().chain(&migration).find(|chosen| unused.contains(*chosen)) {
+        let detail = format!("cannot exclude {network} and use it for data or migration");
+        let next = "Include it again, or select another network or any with `csvctl network use`.";
+        return Err(Problem::refusal(ProblemKind::Conflict, detail, next));
     }
     let unused = unused.into_iter().reduce(|all, next| format!("{all},{next}"));
     let wanted = [(Traffic::Data.key(), data), (Traffic::Migration.key(), migration), (UNUSED_KEY, unused)];
     let changed = wanted.into_iter().filter(|(key, value)| db.properties.get(*key) != value.as_ref());
     Ok(call
         .node()
-        .order_all(
+        .order_unless_changed(
             &db,
+            &[Traffic::Data.key(), Traffic::Migration.key(), UNUSED_KEY],
             changed.map(|(key, value)| Command::Property { key: key.to_owned(), value }).collect(),
         )?
         .into())

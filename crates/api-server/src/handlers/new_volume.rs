@@ -4,7 +4,7 @@ use super::disks;
 use crate::call::Call;
 use crate::{Result, names};
 use csv_api_client::model::ProblemKind;
-use csv_api_client::model::{Change, FileSystem, Problem, VolumeAdd, VolumeFormat, VolumeSpec};
+use csv_api_client::model::{Change, FileSystem, NewVolume, Problem, VolumeAdd, VolumeFormat, VolumeSpec};
 use csv_api_client::text::word;
 use csv_cluster::db::{Applied, ClusterDb, Command};
 use csv_node_tools::request;
@@ -66,20 +66,58 @@ pub(super) fn create(call: &Call, db: &ClusterDb, spec: VolumeSpec) -> Result<Ch
         return Err(Problem::invalid("a new volume cannot be created offline"));
     }
     let lun = disks::device(&format.lun)?;
-    let trial = Command::VolumeAdd {
-        name: name.clone(),
-        id: csv_types::VolumeId(uuid::Uuid::new_v4()),
-        fs: word(spec.fs.unwrap_or(FileSystem::Ext4)),
-        preferred: names::node_ids(db, &preferred).map_err(Problem::invalid)?,
-        label_epoch: csv_types::Epoch(0),
-    };
-    db.clone().apply(&trial.by(csv_types::NodeId(0), 0)).map_err(crate::refusal)?;
-    check_findable(call.node().config(), &name, &lun)?;
+    check_addition(call, db, &name, &format, &preferred)?;
     // A label of an earlier release may have a name that a new volume cannot get.
     input::check_new_volume_name(&name)
         .or_else(|why| label_name(&lun).map(drop).ok_or(why))
         .map_err(Problem::invalid)?;
     call.begin(&Format::and_add(name, format, preferred))
+}
+
+/// Checks everything before it formats the LUN, and never adds the data that is on it.
+pub(crate) fn post(call: &Call, NewVolume { name, format, preferred }: NewVolume) -> Result<Change> {
+    let db = call.fresh_db()?;
+    if format.keep_data || format.clear_keys {
+        return Err(Problem::invalid(
+            "a new volume cannot keep data; format the LUN with keep_data, and then add it",
+        ));
+    }
+    input::check_new_volume_name(&name).map_err(Problem::invalid)?;
+    input::check_not_taken("volume", db.volumes.keys(), &name).map_err(Problem::conflict)?;
+    db.check_not_reserved(&name).map_err(crate::refusal)?;
+    disks::check_node(call, &format.lun, format.lun_node.as_deref())?;
+    let lun = disks::device(&format.lun)?;
+    check_addition(call, &db, &name, &format, &preferred)?;
+    if !format.force
+        && let Some(found) = disks::contents(call, vec![lun])?.pop().flatten()
+    {
+        let detail = format!("{} holds {found}", format.lun);
+        return Err(Problem::refusal(
+            ProblemKind::Conflict,
+            detail,
+            "Choose another LUN, or allow it to be overwritten.",
+        ));
+    }
+    call.begin(&Format::new_volume(name, format, preferred))
+}
+
+/// Refuses a volume that could not be added after its LUN is formatted.
+fn check_addition(
+    call: &Call,
+    db: &ClusterDb,
+    name: &str,
+    format: &VolumeFormat,
+    preferred: &[String],
+) -> Result<()> {
+    let trial = Command::VolumeAdd {
+        name: name.to_owned(),
+        id: csv_types::VolumeId(uuid::Uuid::new_v4()),
+        fs: word(format.fs.unwrap_or(FileSystem::Ext4)),
+        preferred: names::node_ids(db, preferred).map_err(Problem::invalid)?,
+        label_epoch: csv_types::Epoch(0),
+    };
+    csv_tasks::edits::rehearse(db, &[trial])?;
+    check_findable(call.node().config(), name, format.lun.as_ref())
 }
 
 /// Refuses a LUN that this node would not use for the volume after formatting it.
@@ -90,10 +128,10 @@ fn check_findable(config: &LocalConfig, name: &str, lun: &Path) -> Result<()> {
         Some(device) if device.canonicalize().ok() == lun.canonicalize().ok() => return Ok(()),
         Some(device) => format!("its configuration assigns {} to that name", device.display()),
     };
-    Err(Problem::new(
+    Err(Problem::refusal(
         ProblemKind::Conflict,
         format!("{} would not find volume {name} on {}: {why}", config.node, lun.display()),
-        "Use the name that the device has in [local.luns] of csv.toml, or add the volume there and restart csvd. Nothing was changed.",
+        "Use the name that the device has in [local.luns] of csv.toml, or add the volume there and restart csvd.",
     ))
 }
 

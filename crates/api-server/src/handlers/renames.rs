@@ -94,9 +94,9 @@ fn check_unused(node: &dyn Backend, db: &ClusterDb, volume: &Volume) -> Result<(
     }
     let list = crate::names::told(obstacles.iter().map(String::as_str));
     let detail = format!("cannot drop the old paths of {}: {list}", volume.directory());
-    Err(Problem::new(
+    Err(Problem::refusal(
         ProblemKind::Conflict,
         detail,
-        "Stop the volume's VMs and resources, and correct their paths and storages; nothing was changed.",
+        "Stop the volume's VMs and resources, and correct their paths and storages.",
     ))
 }

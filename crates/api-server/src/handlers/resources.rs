@@ -2,8 +2,9 @@
 
 use super::groups;
 use crate::call::Call;
-use crate::{Backend, Result, images, names, views};
-use csv_api_client::model::{Change, Problem, Resource, ResourceFilter, ResourceSpec};
+use crate::guests::Freshness;
+use crate::{Result, images, names, views};
+use csv_api_client::model::{Change, Problem, ProblemKind, Resource, ResourceFilter, ResourceSpec};
 use csv_cluster::db::{self, ClusterDb, Command, ResourceChange};
 
 use csv_node_tools::request;
@@ -12,6 +13,7 @@ use csv_tasks::edits::{self, is_active, is_wanted};
 use csv_tasks::pursuit::Pursuit;
 use csv_tasks::{paths, usage};
 use csv_vm::qemu;
+use std::path::Path;
 
 pub(super) use csv_tasks::edits::named_resource as named;
 
@@ -29,21 +31,44 @@ pub(crate) fn get(call: &Call) -> Result<Resource> {
 
 /// Gives the commands of an edit of the resource in the path, and notes what the user should know about them.
 pub(super) fn edit(call: &Call, db: &ClusterDb, commands: Vec<Command>) -> Result<Change> {
-    let (node, warnings) = (call.node(), check_vm(call, db, &commands)?);
-    let change = Change::from(node.order_all(db, commands.clone())?).with_notes(warnings);
-    Ok(change.with_notes(
-        commands
+    let mut after = ClusterDb { operations: Default::default(), ..db.clone() };
+    // The database reports what it refuses.
+    commands.iter().for_each(|command| drop(after.apply(&command.clone().by(csv_types::NodeId(0), 0))));
+    check_share(call, db, &after)?;
+    let warnings = check_vm(call, db, &after)?;
+    let change = Change::from(call.order_all(db, commands.clone())?).with_notes(warnings);
+    let notes = |command| [images::warning(call.node(), command), deferred(call, db, command)];
+    Ok(change.with_notes(commands.iter().flat_map(notes).flatten()))
+}
+
+/// Refuses a new path of a share that is not a directory of its volume, because the share would fail on every node.
+fn check_share(call: &Call, before: &ClusterDb, after: &ClusterDb) -> Result<()> {
+    let path = |db: &ClusterDb| {
+        let share = db.resources.get(call.name()).filter(|of| of.kind.eq_ignore_ascii_case("FileShare"))?;
+        share
+            .properties
             .iter()
-            .flat_map(|command| [images::warning(node, command), deferred(node, db, command)])
-            .flatten(),
+            .find(|(key, _)| key.eq_ignore_ascii_case("path"))
+            .map(|(_, path)| path.trim().to_owned())
+    };
+    let is_on_volume = |path: &String| Path::new(path).starts_with(&call.node().config().mount_dir);
+    let Some(new) = path(after).filter(|new| path(before).as_ref() != Some(new) && is_on_volume(new)) else {
+        return Ok(());
+    };
+    let (volume, _) = paths::locate(call.node(), before, &new)?;
+    let is_online = before.volumes[&volume].state == db::VolumeState::Online;
+    if !is_online || super::disks::is_directory(call, new.clone().into())? == Some(true) {
+        return Ok(());
+    }
+    Err(Problem::refusal(
+        ProblemKind::Invalid,
+        format!("path: {new} is not a directory"),
+        "Create it first, or correct the path.",
     ))
 }
 
 /// Checks the machine type and the disks that an edit gives a VM, or makes it start with. Returns warnings.
-fn check_vm(call: &Call, db: &ClusterDb, commands: &[Command]) -> Result<Vec<String>> {
-    let mut after = ClusterDb { operations: Default::default(), ..db.clone() };
-    // The database reports what it refuses.
-    commands.iter().for_each(|command| drop(after.apply(&command.clone().by(csv_types::NodeId(0), 0))));
+fn check_vm(call: &Call, db: &ClusterDb, after: &ClusterDb) -> Result<Vec<String>> {
     let Some(new) = after.resources.get(call.name()).filter(|of| of.is_machine()) else {
         return Ok(Vec::new());
     };
@@ -57,7 +82,7 @@ fn check_vm(call: &Call, db: &ClusterDb, commands: &[Command]) -> Result<Vec<Str
     let added = Vec::from_iter(files(new).into_iter().filter(|file| !kept.contains(file)));
     added.iter().try_for_each(|file| paths::check_image(call.node(), file))?;
     let mut warnings = Vec::new();
-    if is_wanted(&after, new) && !(added.is_empty() && old.is_some_and(|old| is_wanted(db, old))) {
+    if is_wanted(after, new) && !(added.is_empty() && old.is_some_and(|old| is_wanted(db, old))) {
         warnings = usage::check_writes(call.node(), new)?;
     }
     if old.is_none_or(|old| old.properties.get("machine") != new.properties.get("machine")) {
@@ -68,12 +93,25 @@ fn check_vm(call: &Call, db: &ClusterDb, commands: &[Command]) -> Result<Vec<Str
 }
 
 /// Names the edited properties that a running resource does not pick up.
-fn deferred(node: &dyn Backend, db: &ClusterDb, command: &Command) -> Option<String> {
+fn deferred(call: &Call, db: &ClusterDb, command: &Command) -> Option<String> {
+    let node = call.node();
     let Command::ResourceSet { name, change } = command else { return None };
     let resource = db.resources.get(name).filter(|of| is_active(db, of) && !change.properties.is_empty())?;
     let info = node.ask(request::ResourceTypes { kind: Some(resource.kind.clone()) }).ok()?.pop()?;
     let is_live = |key: &str| info.properties.iter().any(|property| property.names(key) && property.live);
-    let later: Vec<&str> = change.properties.keys().map(String::as_str).filter(|key| !is_live(key)).collect();
+    let mut later: Vec<&str> =
+        change.properties.keys().map(String::as_str).filter(|key| !is_live(key)).collect();
+    // An edit may have restored the value that a guest runs with.
+    let now = node.db().ok()?;
+    let status = resource
+        .is_machine()
+        .then(|| call.api.guest_statuses(&now, Freshness::Current).remove(name))
+        .flatten();
+    if let Some(pending) =
+        status.and_then(|status| crate::guest::pending_changes(now.resources.get(name)?, &status))
+    {
+        later.retain(|key| pending.iter().any(|change| change.property.eq_ignore_ascii_case(key)));
+    }
     (!later.is_empty()).then(|| {
         format!(
             "the change to {} takes effect the next time {name} comes online: stop it, then start it",
@@ -91,7 +129,7 @@ pub(crate) fn put(call: &Call, spec: ResourceSpec) -> Result<Change> {
 pub(crate) fn remove(call: &Call) -> Result<Change> {
     let db = call.fresh_db()?;
     let Some(removed) = db.resources.get(call.name()) else { return Ok(false.into()) };
-    // One share keeps the passwords for all shares of its group.
+    // Until the feature level is raised, one share keeps the passwords for all shares of its group.
     let passwords = share::password_files(&call.node().config().state_dir, &removed.group);
     let heir = names::resources_of(&db, &removed.group)
         .find(|of| of.kind == removed.kind && of.name != removed.name);

@@ -150,11 +150,11 @@ fn check_room(schedules: usize) -> Result<()> {
 }
 
 pub(crate) fn put(call: &Call, spec: ScheduleSpec) -> Result<Change> {
-    save(call, &*call.node().fresh_db()?, spec, false)
+    save(call, &*call.fresh_db()?, spec, false)
 }
 
 pub(crate) fn patch(call: &Call, patch: Patch) -> Result<Change> {
-    let db = call.node().fresh_db()?;
+    let db = call.fresh_db()?;
     let before = Plan::named(&db, call.name()).map(|plan| plan.definition.spec);
     let keeps_source = before.is_some() && !SOURCES.iter().any(|field| patch.0.contains_key(*field));
     save(call, &db, patched(before, patch)?, keeps_source)
@@ -170,7 +170,7 @@ fn patched(before: Option<ScheduleSpec>, mut patch: Patch) -> Result<ScheduleSpe
     if patch.sets("at") || patch.sets("every_s") {
         (base.at, base.every_s) = (None, 0);
     }
-    let apply = |patch: &Patch| patch.apply(&base).map_err(Problem::invalid);
+    let apply = |patch: &Patch| crate::body::read::<ScheduleSpec>(patch.apply(&base));
     let spec = apply(&patch)?;
     let (has_replicas, has_backups) = (spec.replicate_to.is_some(), spec.backup_to.is_some());
     for (field, has_use, needs) in [
@@ -247,7 +247,7 @@ fn save(call: &Call, db: &ClusterDb, mut spec: ScheduleSpec, keeps_source: bool)
 
 /// Its snapshots are kept.
 pub(crate) fn remove(call: &Call) -> Result<Change> {
-    let db = call.node().fresh_db()?;
+    let db = call.fresh_db()?;
     let stored = keys(call.name()).into_iter().filter(|key| db.properties.contains_key(key));
     let commands = stored
         .map(|key| Command::Property { key, value: None })

@@ -38,7 +38,15 @@ pub(crate) fn list(call: &Call) -> Result<Snapshots> {
     parts.retain(|part| part.label().name.starts_with(&prefix));
     let db = call.node().db()?;
     parts.retain(|part| vm.as_ref().is_none_or(|name| vm::is_of(&db, part, name)));
-    let snapshots = views(call.node(), &parts, call.session.role);
+    let (mut snapshots, names) =
+        (views(call.node(), &parts, call.session.role), crate::names::vms_by_id(&db));
+    for snapshot in &mut snapshots {
+        snapshot.current_vm = snapshot.origin.vm.as_ref().and_then(|vm| match &vm.id {
+            Some(id) => names.get(id).cloned(),
+            // Before VMs had IDs, they could not be renamed.
+            None => db.resources.contains_key(&vm.name).then(|| vm.name.clone()),
+        });
+    }
     Ok(Snapshots {
         snapshots,
         capable_volumes: capable,

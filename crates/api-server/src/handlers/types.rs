@@ -2,7 +2,9 @@
 
 use crate::Result;
 use crate::call::Call;
-use csv_api_client::model::{Change, Manifest, Problem, Property, ResourceType, Role, TypeSpec, Verb};
+use csv_api_client::model::{
+    Change, Manifest, Problem, ProblemKind, Property, ResourceType, Role, TypeSpec, Verb,
+};
 use csv_cluster::db::{ClusterDb, Command, LibraryType, is_secret};
 use csv_node_tools::request;
 use csv_resource_host::api::{self, TypeInfo};
@@ -82,6 +84,18 @@ pub(crate) fn put(call: &Call, TypeSpec { library, properties, manifest }: TypeS
     let (db, mut commands) = (call.node().fresh_db()?, Vec::new());
     let (name, declared): (String, Vec<String>) = match library {
         Some(library) => {
+            let is_new = db.types.get(call.name()).is_none_or(|known| known.library != library);
+            if is_new
+                && library.starts_with('/')
+                && super::disks::is_directory(call, library.clone().into())? != Some(false)
+            {
+                let detail = format!("the library {library} is not a file on {}", call.node().config().node);
+                return Err(Problem::refusal(
+                    ProblemKind::Invalid,
+                    detail,
+                    "Install it on every node first, or correct the path.",
+                ));
+            }
             let (name, declared) = (call.name().to_owned(), properties.keys().cloned().collect());
             commands.push(Command::TypePut {
                 resource_type: LibraryType { name: name.clone(), library, properties },

@@ -15,6 +15,10 @@ fn name(call: &Call) -> Result<String> {
     Ok(volumes::named(&*call.node().db()?, call.name())?.name.clone())
 }
 
+fn shown_name(call: &Call) -> Result<String> {
+    Ok(volumes::named(&*call.node().db()?, call.name())?.directory().clone())
+}
+
 fn unexpected<T>() -> Result<T> {
     Err(Problem::internal("csvfs has sent a reply of the wrong kind"))
 }
@@ -44,10 +48,10 @@ pub(crate) fn extents(call: &Call) -> Result<Vec<Extent>> {
 }
 
 pub(crate) fn trim(call: &Call) -> Result<Change> {
-    let volume = name(call)?;
+    let (volume, shown) = (name(call)?, shown_name(call)?);
     let claims = vec![Claim::on_volume("trim", &volume)];
     call.job(
-        Job { title: format!("Trim {volume}"), claims, can_cancel: true, joins: true, ..Job::default() },
+        Job { title: format!("Trim {shown}"), claims, can_cancel: true, joins: true, ..Job::default() },
         move |api, task| {
             let (mut sum, mut position) = (0, Some(0));
             while let Some(from) = position {
@@ -61,9 +65,15 @@ pub(crate) fn trim(call: &Call) -> Result<Change> {
                 };
                 (sum, position) = (sum + bytes, next);
                 let percent = next.and_then(|next| u8::try_from((next * 100).checked_div(size)?).ok());
-                task.show(format!("discarded {} MiB of free space", sum >> 20), percent);
+                task.show("discarding free space".to_owned(), percent);
             }
-            task.set_result(json!({ "volume": volume, "bytes": sum }));
+            // XFS reports the length of each range that it has searched, and discards all free space in it.
+            let Answer::State { rows } = api.node.volume(&Request::State { volume: Some(volume.clone()) })?
+            else {
+                return unexpected();
+            };
+            let bytes = crate::monitor::space(&rows).map_or(sum, |space| sum.min(space.free_bytes));
+            task.set_result(json!({ "volume": volume, "bytes": bytes }));
             Ok(())
         },
     )
@@ -71,10 +81,10 @@ pub(crate) fn trim(call: &Call) -> Result<Change> {
 
 /// The task succeeds when it has a report, whatever the report says.
 pub(crate) fn check(call: &Call) -> Result<Change> {
-    let volume = name(call)?;
+    let (volume, shown) = (name(call)?, shown_name(call)?);
     let claims = vec![Claim::on_volume("check", &volume)];
     call.job(
-        Job { title: format!("Check {volume}"), claims, joins: true, ..Job::default() },
+        Job { title: format!("Check {shown}"), claims, joins: true, ..Job::default() },
         move |api, task| {
             let report: Value = programs::report(
                 programs::csvctl(&*api.node).args(["volume", "check", &volume]),

@@ -4,7 +4,7 @@ use super::resources;
 use crate::call::Call;
 use crate::{Result, names};
 use csv_api_client::model::{
-    Change, DiskBus, DiskKind, NewVmDisk, Problem, ResourceSpec, VmCdSpec, VmDisk, VmDiskSpec, VmNic,
+    Change, DiskBus, DiskKind, NewVmDisk, Problem, ResourceSpec, Role, VmCdSpec, VmDisk, VmDiskSpec, VmNic,
     VmNicSpec, VmSizeSpec,
 };
 use csv_cluster::db::Claim;
@@ -218,6 +218,12 @@ pub(crate) fn put_disk(call: &Call, VmDiskSpec { size_mib, iops, mibps }: VmDisk
 
 pub(crate) fn put_cd(call: &Call, VmCdSpec { path, drive: typed }: VmCdSpec) -> Result<Change> {
     path.as_deref().map_or(Ok(()), |path| paths::check_image(call.node(), path))?;
+    // A guest can read what is in its drive, so an operator must not choose the disk of another VM.
+    let is_plain = path.as_ref().is_none_or(|path| path.to_lowercase().ends_with(".iso"));
+    let may_add = crate::router::permit(&call.session, Role::Administer);
+    if !is_plain {
+        may_add.clone()?;
+    }
     task(call, "Change the CD", move |guest| {
         let (disks, bus) = (guest.devices()?.disks, pluggable_bus(guest).unwrap_or(DiskBus::Sata));
         let drives = Vec::from_iter(
@@ -239,11 +245,15 @@ pub(crate) fn put_cd(call: &Call, VmCdSpec { path, drive: typed }: VmCdSpec) -> 
                 )));
             }
         };
+        if !drives.contains(&disk.as_str()) {
+            may_add?;
+        }
         path.iter().try_for_each(|path| guest.on_volumes(DiskStep::Check { path: path.into() }))?;
-        Ok(Outcome::changed(
-            disk.clone(),
-            guest.change(&devices::Change::Medium { disk, path: path.map(Into::into), bus })?,
-        ))
+        let has_it = |disks: &[VmDisk]| disks.iter().any(|old| old.name == disk && old.path == path);
+        let changed = !has_it(&disks);
+        let note =
+            guest.change(&devices::Change::Medium { disk: disk.clone(), path: path.map(Into::into), bus })?;
+        Ok(Outcome { device: disk, note, changed })
     })
 }
 
@@ -264,17 +274,11 @@ pub(super) fn nic_of(guest: &Guest<'_>, nic: &str) -> Result<VmNic> {
 
 pub(crate) fn put_nic(call: &Call, spec: VmNicSpec) -> Result<Change> {
     check_nic(&spec)?;
-    set_nic(call, device(call).to_lowercase(), spec, std::convert::identity)
+    set_nic(call, device(call).to_lowercase(), spec)
 }
 
-/// `failed` rewrites the problem of the task.
-pub(super) fn set_nic(
-    call: &Call,
-    nic: String,
-    VmNicSpec { vlan, model }: VmNicSpec,
-    failed: impl FnOnce(Problem) -> Problem + Send + 'static,
-) -> Result<Change> {
-    let work = move |guest: &Guest<'_>| {
+pub(super) fn set_nic(call: &Call, nic: String, VmNicSpec { vlan, model }: VmNicSpec) -> Result<Change> {
+    task(call, "Change a network card", move |guest| {
         let old = nic_of(guest, &nic)?;
         // The tag changes while the guest runs, and the model does not.
         let vlan = vlan.map(|_| devices::Change::Nic { nic: nic.clone(), vlan, model: None });
@@ -286,9 +290,9 @@ pub(super) fn set_nic(
                 model: Some(model),
             })?;
         }
-        Ok(Outcome::changed(nic, note))
-    };
-    task(call, "Change a network card", move |guest| work(guest).map_err(failed))
+        let changed = nic_of(&guest.again()?, &nic)? != old;
+        Ok(Outcome { device: nic, note, changed })
+    })
 }
 
 pub(super) fn size_properties(size: &VmSizeSpec) -> BTreeMap<String, Option<String>> {

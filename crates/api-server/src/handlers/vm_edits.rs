@@ -34,24 +34,11 @@ pub(crate) fn patch(call: &Call, edit: VmEdit) -> Result<Change> {
     // The first part has used up `If-Match`.
     let call = if change.changed { call.about(call.name()) } else { call.clone() };
     if let Some(size) = size {
-        let resized = vm_devices::put_size(&call, size).map_err(after(change.changed))?;
-        change = change.then(resized);
+        change = change.then(vm_devices::put_size(&call, size)?);
     }
     let Some(card) = card else { return Ok(change) };
     let call = if change.changed { call.about(call.name()) } else { call };
-    let failed = after(change.changed);
-    Ok(change.then(vm_devices::set_nic(&call, nic, card, failed).map_err(failed)?))
-}
-
-/// The problem of a later part must not say that nothing was changed.
-fn after(has_changed: bool) -> impl Fn(Problem) -> Problem + Copy + Send + 'static {
-    move |problem| match has_changed {
-        true => Problem {
-            next: "The other settings were changed. Repeat the command for the rest.".into(),
-            ..problem
-        },
-        false => problem,
-    }
+    Ok(change.then(vm_devices::set_nic(&call, nic, card)?))
 }
 
 fn check_card(guest: &Guest<'_>, edited: &Properties, nic: &str, card: &VmNicSpec) -> Result<()> {

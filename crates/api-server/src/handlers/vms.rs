@@ -22,28 +22,21 @@ pub(super) fn named<'a>(db: &'a ClusterDb, call: &Call) -> Result<&'a Resource> 
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Vm>> {
     let db = call.node().db()?;
-    all(call, &db, &placement::waiting(call.node(), &db, db.groups.values())?, Freshness::Current)
+    let waiting = placement::waiting(call.node(), &db, db.groups.values())?;
+    let (replies, saved) = (call.api.guest_statuses(&db, Freshness::Current), saved(call, &db));
+    let shown = |machine: &Resource| {
+        let mut vm = views::vm(None, &db, machine, &waiting)?;
+        views::add_saved(&mut vm, machine, &saved, call.session.role);
+        if let Some(status) = replies.get(&vm.name).filter(|_| vm.state == "running") {
+            views::add_status(&mut vm, machine, status, call.session.role);
+        }
+        Ok(vm)
+    };
+    names::machines(&db).map(shown).collect()
 }
 
-pub(super) fn all(
-    call: &Call,
-    db: &ClusterDb,
-    waiting: &placement::Waiting,
-    freshness: Freshness,
-) -> Result<Vec<Vm>> {
-    let mut vms = names::machines(db)
-        .map(|machine| views::vm(None, db, machine, waiting))
-        .collect::<Result<Vec<Vm>>>()?;
-    let running: Vec<&Resource> =
-        vms.iter().filter(|vm| vm.state == "running").map(|vm| &db.resources[&vm.name]).collect();
-    let node = call.api.node.clone();
-    let replies = call.api.guests.of(&running, freshness, move |name| node.guest_status(name));
-    for vm in vms.iter_mut().filter(|vm| vm.state == "running") {
-        if let Some(status) = replies.get(&vm.name) {
-            views::add_status(vm, &db.resources[&vm.name], status, call.session.role);
-        }
-    }
-    Ok(vms)
+fn saved(call: &Call, db: &ClusterDb) -> std::sync::Arc<crate::saved::Saved> {
+    call.api.saved.get(db, &call.node().config().mount_dir)
 }
 
 pub(crate) fn get(call: &Call) -> Result<Vm> {
@@ -57,14 +50,27 @@ pub(crate) fn get(call: &Call) -> Result<Vm> {
             vm.guest = (call.session.role == Role::Administer).then(|| serde_json::json!(status));
         }
         Some(Err(problem)) => vm.guest_error = Some(problem.detail),
+        None if vm.state == "stopped" => {
+            views::add_saved(&mut vm, machine, &saved(call, &db), call.session.role)
+        }
         None => {}
     }
     Ok(vm)
 }
 
-pub(crate) fn put(
+pub(crate) fn put(call: &Call, spec: VmSpec) -> Result<Change> {
+    let (running, edit) = (spec.running, define(call, spec)?);
+    Ok(match running {
+        Some(true) => edit.then(run(call, true)?),
+        Some(false) => edit.then(stop(call, VmStop::default())?),
+        None => edit,
+    })
+}
+
+/// Creates or edits the VM, and neither starts nor stops it.
+pub(super) fn define(
     call: &Call,
-    VmSpec { mut properties, preferred, running, placement }: VmSpec,
+    VmSpec { mut properties, preferred, placement, .. }: VmSpec,
 ) -> Result<Change> {
     let (db, exists, placement) = (call.fresh_db()?, call.exists()?, placement.unwrap_or_default());
     if placement.online.is_some() {
@@ -94,12 +100,7 @@ pub(crate) fn put(
     if db.groups.contains_key(group) {
         commands.reverse();
     }
-    let edit = resources::edit(call, &db, commands.concat())?.with_notes(note);
-    Ok(match running {
-        Some(true) => edit.then(run(call, true)?),
-        Some(false) => edit.then(stop(call, VmStop::default())?),
-        None => edit,
-    })
+    Ok(resources::edit(call, &db, commands.concat())?.with_notes(note))
 }
 
 pub(crate) fn remove(call: &Call) -> Result<Change> {

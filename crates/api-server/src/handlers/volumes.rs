@@ -11,6 +11,8 @@ use csv_api_client::model::{
 };
 use csv_api_client::text::word;
 use csv_cluster::db::{self, ClusterDb, Command, VolumeSetting, VolumeState, stays_key};
+use csv_cluster::failover::PathState;
+use csv_cluster::groups::manager::GroupView;
 use csv_file_helper::files::{Intent, Subject};
 use csv_node_tools::request;
 use csv_tasks::kinds::grow::Grow;
@@ -21,8 +23,12 @@ use csv_tasks::volumes::{arrive, release, until};
 use csv_tasks::{paths, usage};
 use csv_types::admin::{self, Request};
 use csv_types::{NodeId, input};
+use std::time::{Duration, Instant};
 
 pub(super) use csv_tasks::volumes::named;
+
+/// A path that has just returned is reported within this time.
+const PATH_REPORT_LIMIT: Duration = Duration::from_secs(5);
 
 fn shown(call: &Call, db: &ClusterDb, rows: &Rows, volume: &db::Volume) -> Volume {
     let rows = rows.get(&volume.name).map_or(&[][..], |rows| rows);
@@ -151,7 +157,8 @@ fn switch(call: &Call, db: &ClusterDb, mut commands: Vec<Command>, online: bool)
         false => Command::VolumeOffline { name: name.clone(), reason: call.reason() },
     });
     let changed = call.node().order_all(db, commands)?;
-    let title = if online { format!("Bring {name} online") } else { format!("Take {name} offline") };
+    let shown = volume.directory();
+    let title = if online { format!("Bring {shown} online") } else { format!("Take {shown} offline") };
     let task = call.watch(Job { title, ..Job::default() }, move |api, task| {
         until(&*api.node, &name, task, |volume| is_settled(volume, online)).map(drop)
     })?;
@@ -203,9 +210,34 @@ pub(crate) fn move_to(call: &Call, order: VolumeMove) -> Result<Change> {
     if volume.owner == Some(to) {
         return Ok(false.into());
     }
+    check_path(call, &volume, to, &order.to)?;
     release(call.node(), &volume, to, call.reason())?;
-    let title = format!("Move {} to {}", volume.name, order.to);
+    let title = format!("Move {} to {}", volume.directory(), order.to);
     call.watch(Job { title, ..Job::default() }, move |api, task| arrive(&*api.node, &volume, to, task))
+}
+
+/// Refuses a node that reports no path to the LUN. The database refuses one that is not up.
+fn check_path(call: &Call, volume: &db::Volume, to: NodeId, node: &str) -> Result<()> {
+    let began = Instant::now();
+    let lacks_path = |view: GroupView| {
+        view.reports
+            .get(&to)
+            .and_then(|report| report.volumes.get(&volume.name))
+            .is_some_and(|of| of.path != PathState::Good)
+    };
+    while lacks_path(call.node().view()?) {
+        if began.elapsed() > PATH_REPORT_LIMIT {
+            let detail =
+                format!("cannot move {} to {node}, which has no path to its LUN", volume.directory());
+            return Err(Problem::refusal(
+                ProblemKind::Conflict,
+                detail,
+                "Choose a node that `csvctl volume state` shows as direct.",
+            ));
+        }
+        std::thread::sleep(csv_tasks::LOOK_EVERY);
+    }
+    Ok(())
 }
 
 pub(crate) fn put_mode(call: &Call, spec: ModeSpec) -> Result<Change> {
@@ -213,6 +245,15 @@ pub(crate) fn put_mode(call: &Call, spec: ModeSpec) -> Result<Change> {
     let volume = &named(&db, call.name())?.name;
     let only = spec.node.map(|name| names::node_id(&db, &name)).transpose().map_err(Problem::invalid)?;
     let set = db::VolumeSettings::of(&db, volume);
+    let shown = db.volumes[volume].directory();
+    if only.is_some() && spec.redirected == Some(false) && set.redirect_all {
+        let detail = format!("{shown} is redirected on all nodes, so one node cannot be direct");
+        let next = "Turn redirection off for all nodes, and then on for those that need it.";
+        return Err(Problem::refusal(ProblemKind::Conflict, detail, next));
+    }
+    let still_waits = spec.redirected.is_some() && spec.maintenance.is_none() && set.maintenance;
+    let note =
+        still_waits.then(|| format!("reads and writes keep waiting until the maintenance of {shown} ends"));
     // The coordinator applies a request, and its successors read the stored setting.
     let store = |setting: VolumeSetting| node.order(setting.command(volume));
     let control = spec.control.filter(|way| *way != set.control);
@@ -241,5 +282,5 @@ pub(crate) fn put_mode(call: &Call, spec: ModeSpec) -> Result<Change> {
         store(VolumeSetting::Maintenance(on))?;
         changed |= on != set.maintenance;
     }
-    Ok(changed.into())
+    Ok(Change::from(changed).with_notes(note))
 }

@@ -32,16 +32,27 @@ fn filtered(db: &ClusterDb, filter: &EventFilter) -> Vec<Event> {
         |event: &db::Event| event.node.map(|node| db.node_name(node)),
         filter.text.as_ref().map(|text| text.to_lowercase()),
     );
+    // The subject of a volume's events is the name in its label, which a rename does not change.
+    let shown_as =
+        |event: &db::Event| db.volumes.get(&event.subject).map(|volume| volume.directory().clone());
     let is_wanted = |event: &&db::Event| {
         let has = |text: &String| {
-            [&event.message, &event.subject, &node(event).unwrap_or_default()]
-                .iter()
-                .any(|part| part.to_lowercase().contains(text))
+            [
+                &event.message,
+                &event.subject,
+                &node(event).unwrap_or_default(),
+                &shown_as(event).unwrap_or_default(),
+            ]
+            .iter()
+            .any(|part| part.to_lowercase().contains(text))
         };
         Some(severity(event.level)) >= filter.severity
             && filter.audit.is_none_or(|audit| audit == AUDIT_CODES.contains(&event.id))
             && text.as_ref().is_none_or(has)
-            && filter.subject.as_ref().is_none_or(|subject| *subject == event.subject)
+            && filter
+                .subject
+                .as_ref()
+                .is_none_or(|subject| *subject == event.subject || Some(subject) == shown_as(event).as_ref())
     };
     let shown = |event: &db::Event| Event {
         number: event.number,
@@ -139,7 +150,13 @@ pub(crate) fn abandon(call: &Call) -> Result<Task> {
 }
 
 pub(crate) fn notifications(call: &Call) -> Result<Notifications> {
-    Ok(crate::recipients::without_password(call.api.notifications()))
+    let db = call.node().db()?;
+    let revision = Some(csv_tasks::property_revision(&db, NOTIFICATIONS_KEY));
+    Ok(crate::recipients::without_password(Notifications { revision, ..stored(&db) }))
+}
+
+fn stored(db: &ClusterDb) -> Notifications {
+    db.properties.get(NOTIFICATIONS_KEY).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
 }
 
 pub(crate) fn put_notifications(call: &Call, to: Notifications) -> Result<Change> {
@@ -147,20 +164,17 @@ pub(crate) fn put_notifications(call: &Call, to: Notifications) -> Result<Change
 }
 
 pub(crate) fn patch_notifications(call: &Call, patch: Patch) -> Result<Change> {
-    edit_notifications(call, |stored| patch.apply(stored).map_err(Problem::invalid))
+    edit_notifications(call, |stored| crate::body::read(patch.apply(stored)))
 }
 
 fn edit_notifications(
     call: &Call,
     edit: impl FnOnce(&Notifications) -> Result<Notifications>,
 ) -> Result<Change> {
-    let db = call.node().fresh_db()?;
-    let stored = db
-        .properties
-        .get(NOTIFICATIONS_KEY)
-        .and_then(|json| serde_json::from_str(json).ok())
-        .unwrap_or_default();
-    let to = crate::recipients::with_stored_password(crate::recipients::checked(edit(&stored)?)?, &stored)?;
+    let db = call.fresh_db()?;
+    let stored = stored(&db);
+    let edited = Notifications { revision: None, ..edit(&stored)? };
+    let to = crate::recipients::with_stored_password(crate::recipients::checked(edited)?, &stored)?;
     Ok((to != stored && call.node().replace(&db, NOTIFICATIONS_KEY, &to)?).into())
 }
 
@@ -184,7 +198,8 @@ pub(crate) fn test_notifications(call: &Call) -> Result<Change> {
     };
     let [mail, webhook] =
         Way::ALL.map(|way| way.send(&to, notice(&cluster, vec![alert.clone()], Vec::new())));
-    mail.and(webhook).map(|()| true.into())
+    let rejected = mail.and_then(|rejected| webhook.map(|_| rejected))?;
+    rejected.map_or(Ok(true.into()), |why| Err(Problem::conflict(why)))
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ pub mod claim;
 pub mod command;
 mod condition;
 pub mod events;
+pub mod file_server;
 pub mod group;
 mod growth;
 mod hex;

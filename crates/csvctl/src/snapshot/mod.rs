@@ -207,8 +207,13 @@ pub(crate) fn report(api: &Api, change: &Change) -> Result<()> {
 }
 
 fn notes(part: &Snapshot) -> String {
-    let vm =
-        part.origin.vm.as_ref().map(|vm| format!("VM {}{}", vm.name, either(vm.quiesced, " (frozen)", "")));
+    let vm = part.origin.vm.as_ref().map(|vm| {
+        format!(
+            "VM {}{}",
+            crate::output::vm_title(&vm.name, part.current_vm.as_ref()),
+            either(vm.quiesced, " (frozen)", "")
+        )
+    });
     let schedule = part.origin.schedule.as_ref().map(|name| {
         either(name.starts_with("backup:"), "base of the next backup", &format!("schedule {name}"))
     });

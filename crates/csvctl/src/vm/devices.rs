@@ -4,9 +4,7 @@ use crate::api::{Api, path};
 use crate::args::{key_value, unique};
 use crate::output::{dash, either, or_dash};
 use anyhow::{Context, Result, ensure};
-use csv_api_client::model::{
-    Change, DiskBus, DiskMove, NewVmDisk, VmCdSpec, VmDisk, VmDiskSpec, VmEdit, VmStats,
-};
+use csv_api_client::model::{Change, DiskBus, DiskMove, NewVmDisk, VmCdSpec, VmDisk, VmDiskSpec, VmEdit};
 use csv_api_client::rest::segment;
 use csv_api_client::text::word;
 use csv_types::input::{self, Unit};
@@ -44,7 +42,7 @@ pub(crate) enum DeviceCommand {
     ResizeDisk {
         #[command(flatten)]
         disk: DiskArgs,
-        /// New size, such as 60G, or the increase for a running guest, such as +20G.
+        /// New size, such as 60G, or the increase, such as +20G.
         #[arg(value_parser = size)]
         size: Size,
     },
@@ -160,17 +158,12 @@ impl DiskArgs {
     }
 
     fn size_bytes(&self, api: &Api) -> Result<u64> {
-        let stats = api.get::<VmStats>(&path("vms", &self.vm, "/stats"));
-        let disks =
-            stats.context("the present size is known only for a running guest; give the new size")?.disks;
-        let disk = disks
-            .into_iter()
-            .find(|disk| disk.name.eq_ignore_ascii_case(&self.disk) || disk.path == self.disk);
-        Ok(disk
-            .with_context(|| {
-                format!("the guest has no disk {}; see `csvctl vm disks {}`", self.disk, self.vm)
-            })?
-            .size_bytes)
+        let DiskArgs { vm, disk: typed } = self;
+        let is_named =
+            |disk: &VmDisk| disk.name.eq_ignore_ascii_case(typed) || disk.path.as_ref() == Some(typed);
+        let disk = api.get::<Vec<VmDisk>>(&path("vms", vm, "/disks"))?.into_iter().find(is_named);
+        let disk = disk.with_context(|| format!("{vm} has no disk {typed}; see `csvctl vm disks {vm}`"))?;
+        disk.size_bytes.with_context(|| format!("cannot read the size of {typed}; give the new size"))
     }
 }
 
@@ -276,7 +269,7 @@ fn set(
 fn list(api: &Api, vm: &str) -> Result<()> {
     api.print(
         api.get(&path("vms", vm, "/disks"))?,
-        ["NAME", "KIND", "BUS", "IOPS", "MIB/S", "FILE"],
+        ["NAME", "KIND", "BUS", "IOPS", "MIB/S", "SIZE", "FILE"],
         |disk: VmDisk| {
             let moving = disk.moving_to.map(|to| format!(", moving to {to}")).unwrap_or_default();
             let limit = |limit: Option<u64>| dash(limit.map(|limit| limit.to_string()).unwrap_or_default());
@@ -286,6 +279,7 @@ fn list(api: &Api, vm: &str) -> Result<()> {
                 or_dash(disk.bus.as_ref()),
                 limit(disk.iops),
                 limit(disk.mibps),
+                or_dash(disk.size_bytes.map(crate::output::size).as_ref()),
                 or_dash(disk.path.as_ref()) + &moving,
             ]
         },

@@ -27,6 +27,8 @@ pub(crate) use select::locate;
 pub(crate) enum VolumeCommand {
     /// Create a volume on a LUN.
     Create(create::Args),
+    /// List this node's LUNs, and what is on each.
+    Luns,
     /// Show the I/O mode of every node for each volume, and the reason.
     State {
         /// Show only this volume.
@@ -203,6 +205,7 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
     match command {
         VolumeCommand::Create(args) => create::run(args, target, json),
         VolumeCommand::List => show::list(&api()?),
+        VolumeCommand::Luns => show::luns(&api()?),
         VolumeCommand::Show { volume } => show::one(&api()?, volume),
         VolumeCommand::State { volume } => show::state(&api()?, volume),
         VolumeCommand::Redirect { switch, node, volume } => {

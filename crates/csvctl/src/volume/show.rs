@@ -121,6 +121,21 @@ fn state_table(rows: &[VolumeState]) -> String {
     table(&cells)
 }
 
+pub(super) fn luns(api: &Api) -> anyhow::Result<()> {
+    api.print(
+        api.get("/v1/luns")?,
+        ["DEVICE", "SIZE", "CONTENTS", "ABOUT"],
+        |lun: csv_api_client::model::Lun| {
+            [
+                lun.device,
+                crate::output::size(lun.size_bytes),
+                lun.used_by.unwrap_or_else(|| "empty".to_owned()),
+                lun.about,
+            ]
+        },
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

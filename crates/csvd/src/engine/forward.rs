@@ -126,14 +126,15 @@ impl Engine {
         if self.quorum.cut_off().is_some() {
             return;
         }
-        let mut forwarded = self.forwarded.lock().clone();
+        let mut known = self.forwarded.lock().await;
+        let mut forwarded = known.clone();
         let news = self.events.lock().unwrap_or_else(PoisonError::into_inner).after(forwarded.last);
         let held_back = forwarded.repeats.due(super::unix_ms());
         let held_back = held_back.into_iter().map(|event| self.as_new_event(&event)).collect();
         if !self.add_events(held_back).await {
             return;
         }
-        *self.forwarded.lock() = forwarded.clone();
+        known.clone_from(&forwarded);
         for batch in news.chunks(BATCH) {
             let passed = batch.iter().filter(|event| forwarded.repeats.pass(event));
             if !self.add_events(passed.map(|event| self.as_new_event(event)).collect()).await {
@@ -142,7 +143,7 @@ impl Engine {
             if let Some(last) = batch.last() {
                 forwarded.last = last.seq;
             }
-            *self.forwarded.lock() = forwarded.clone();
+            known.clone_from(&forwarded);
         }
     }
 

@@ -136,7 +136,7 @@ pub(crate) struct Engine {
     pub(crate) witness: LocalWitness,
     pub(crate) disk_witness: DiskWitness,
 
-    forwarded: Mutex<forward::Forwarded>,
+    forwarded: tokio::sync::Mutex<forward::Forwarded>,
     /// The manager looks again.
     planning: tokio::sync::Notify,
 
@@ -204,7 +204,10 @@ impl Engine {
             consensus: Consensus::new(&identity, db.clone(), raft, peers),
             detector: FailureDetector::new(identity.node),
             quorum: QuorumWatch::new(),
-            forwarded: Mutex::new(forward::Forwarded::up_to(newest_event(&events, identity.node))),
+            forwarded: tokio::sync::Mutex::new(forward::Forwarded::up_to(newest_event(
+                &events,
+                identity.node,
+            ))),
             planning: tokio::sync::Notify::new(),
 
             routes: networks::Routes::default(),

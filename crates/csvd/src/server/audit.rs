@@ -48,6 +48,7 @@ pub(super) fn admit(request: &ClusterRequest) -> anyhow::Result<Option<String>> 
             return Ok(None);
         }
         Is::Command(_)
+        | Is::Rehearse(_)
         | Is::Networks(_)
         | Is::CatchUpBriefly(_)
         | Is::TaskProgress(_)

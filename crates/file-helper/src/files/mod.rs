@@ -10,6 +10,7 @@ mod images;
 mod list;
 mod old_paths;
 mod open;
+mod probe;
 mod staging;
 #[cfg(test)]
 mod tests;
@@ -104,6 +105,32 @@ pub enum Operation {
     CheckOldPaths(OldPaths),
     /// As its [`DiskStep`] says.
     VmDisks(Box<DiskJob>),
+    /// `Vec<Option<String>>`: what each device holds, unless it is blank.
+    ProbeLuns(Vec<PathBuf>),
+    /// `Option<bool>`: whether the path is a directory, unless it does not exist.
+    ProbePath(PathBuf),
+}
+
+impl Operation {
+    /// Whether it is known to change nothing.
+    #[must_use]
+    pub fn is_query(&self) -> bool {
+        use DiskStep::{Check, IsSaved, List, Plan};
+        matches!(
+            self,
+            Operation::List { .. }
+                | Operation::OpenFiles { .. }
+                | Operation::Users { .. }
+                | Operation::ProxmoxGuests
+                | Operation::ListUploads
+                | Operation::CheckOldPaths(_)
+                | Operation::ProbeLuns(_)
+                | Operation::ProbePath(_)
+                | Operation::Image(ImageJob::Sizes(_))
+        ) || matches!(self, Operation::VmDisks(job) if matches!(job.step, List | IsSaved | Check { .. } | Plan { .. }))
+            || matches!(self, Operation::Vm(job) if matches!(**job, VmFilesJob::PlanRestore(_)))
+            || matches!(self, Operation::Backup(job) if matches!(**job, crate::backup::BackupJob::List { .. }))
+    }
 }
 
 /// Runs the job on standard input.
@@ -193,6 +220,10 @@ fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Resu
         Operation::ProxmoxReplica { guests, writes } => {
             json(crate::proxmox::replica::paths(&mount_dir, &guests, writes).map_err(Problem::conflict)?)
         }
+        Operation::ProbeLuns(devices) => {
+            json(Vec::from_iter(devices.iter().map(|device| probe::lun(device))))
+        }
+        Operation::ProbePath(path) => json(probe::is_directory(&path)?),
         Operation::Staging(file, step) => staging::run(&volume()?, &file, step).map(Reply::Json),
         Operation::Image(job) => images::run(&mount_dir, job).map(Reply::Json),
         Operation::Vm(job) => vm_files::run(&mount_dir, *job).map(Reply::Json),

@@ -2,7 +2,7 @@
 
 use csv_cluster::db::Resource;
 use csv_types::mount_point::ANCHOR_PREFIX;
-use csv_vm::files::Locator;
+use csv_vm::files::{Location, Locator};
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,7 +43,14 @@ impl OldPaths {
             let Resource { name, kind, properties, checkpoints, .. } = resource;
             obstacle(name, *is_running, &|locator| {
                 let mut paths = locator.used_paths(name, kind, properties, checkpoints).into_iter();
-                paths.find(|path| kind != "ClusterSharedVolume" && self.is_passed(locator, path))
+                // At its earlier paths, a VM only looks for files.
+                let configured = locator.configured_paths(kind, properties, checkpoints);
+                let is_needed = |path: &PathBuf| {
+                    configured.contains(path) || !matches!(locator.locate(path), Location::Missing)
+                };
+                paths.find(|path| {
+                    kind != "ClusterSharedVolume" && self.is_passed(locator, path) && is_needed(path)
+                })
             })
         });
         let unmanaged = self.unmanaged.iter().filter_map(|(user, path)| {

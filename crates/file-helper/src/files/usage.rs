@@ -158,15 +158,15 @@ impl Usage {
     /// Fails unless the files are known to be free.
     pub fn check(&self) -> Result<()> {
         if let Some(detail) = self.describe() {
-            return Err(Problem::new(
+            return Err(Problem::refusal(
                 ProblemKind::Conflict,
                 detail,
-                "Change, remove or stop what uses it first; nothing was changed.",
+                "Change, remove or stop what uses it first.",
             ));
         }
         let Some(why) = self.unknown.first() else { return Ok(()) };
-        let next = "Try again when that volume or node is available; nothing was changed.";
-        Err(Problem::new(
+        let next = "Try again when that volume or node is available.";
+        Err(Problem::refusal(
             ProblemKind::Conflict,
             format!("cannot tell whether the file is in use: {why}"),
             next,

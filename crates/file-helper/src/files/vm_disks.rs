@@ -43,6 +43,8 @@ pub enum DiskStep {
     List,
     /// `bool`: whether a built-in VM has a saved state.
     IsSaved,
+    /// `bool`: whether a stopped built-in VM had a saved state, which is now deleted.
+    DiscardSaved,
     /// `()`. Edits the definition of a stopped libvirt guest.
     Edit(Change),
     /// `()`. Checks an image before the VM gets it.
@@ -80,6 +82,7 @@ pub(super) fn run(
     match &job.step {
         DiskStep::List => return Ok(json!(work.list()?)),
         DiskStep::IsSaved => return Ok(json!(work.check_not_saved().is_err())),
+        DiskStep::DiscardSaved => return Ok(json!(work.discard_saved()?)),
         DiskStep::Edit(change) => work.edit(|text| libvirt::changed(text, change))?,
         DiskStep::Check { path } => drop(work.existing(path)?),
         DiskStep::Rename => {
@@ -131,6 +134,21 @@ impl Work<'_> {
             "{name} has a saved state, which needs its disks unchanged; start it first, or run `csvctl vm control {name} discard-saved`"
         );
         Ok(())
+    }
+
+    fn discard_saved(&self) -> Result<bool> {
+        let mut was_saved = false;
+        for path in csv_vm::files::saved_state_files(&self.vm.name, &self.vm.properties) {
+            let found = match self.locator.locate(&path) {
+                Location::OnVolume(real) => real,
+                Location::Local(real) if real.exists() => real,
+                Location::Local(_) | Location::Missing => continue,
+                Location::Unknown => bail!("the volume of {} is unavailable on this node", path.display()),
+            };
+            std::fs::remove_file(&found).with_context(|| format!("cannot delete {}", found.display()))?;
+            was_saved = true;
+        }
+        Ok(was_saved)
     }
 
     fn definition(&self) -> Result<PathBuf> {

@@ -110,10 +110,10 @@ fn choose(old: &str, found: OldPath, spare: &[&String], has_namesake: bool, suff
 
 fn unavailable(path: &Path) -> Problem {
     let detail = format!("cannot restore the VM, because {} cannot be read", path.display());
-    Problem::new(
+    Problem::refusal(
         ProblemKind::Conflict,
         detail,
-        "Bring its volume online, or use `csvctl vm clone --snapshot`; nothing was changed.",
+        "Bring its volume online, or use `csvctl vm clone --snapshot`.",
     )
 }
 
@@ -181,10 +181,10 @@ fn check_backing(
     let mut needed = chains.values().filter_map(|chain| chain.first()).map(PathBuf::as_path).chain(recorded);
     let Some(missing) = needed.find(|file| locator.locate(file) == Location::Missing) else { return Ok(()) };
     let detail = format!("the snapshot needs the backing file {}, which does not exist", missing.display());
-    Err(Problem::new(
+    Err(Problem::refusal(
         ProblemKind::Conflict,
         detail,
-        "Put that file back, as with `csvctl snapshot restore`, and try again; nothing was changed.",
+        "Put that file back, as with `csvctl snapshot restore`, and try again.",
     ))
 }
 

@@ -71,6 +71,8 @@ pub(super) struct QemuImg<'a> {
     pub(super) report: Report<'a>,
 }
 
+const MESSAGE_CHARS_MAX: usize = 400;
+
 struct Output {
     status: ExitStatus,
     stdout: Vec<u8>,
@@ -82,7 +84,8 @@ impl Output {
         match (self.status.success(), self.stderr.trim()) {
             (true, _) => Ok(self.stdout),
             (false, "") => bail!("qemu-img failed with {}", self.status),
-            (false, message) => bail!("{message}"),
+            // It quotes parts of a damaged image, which can be long.
+            (false, message) => bail!("{}", String::from_iter(message.chars().take(MESSAGE_CHARS_MAX))),
         }
     }
 }

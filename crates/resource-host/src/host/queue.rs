@@ -68,6 +68,8 @@ pub(crate) struct Running {
     /// Last progress that csvd was told.
     pub(crate) told: Option<Instant>,
     pub(crate) cancelled: bool,
+    /// See `Services::is_hurried`.
+    pub(crate) is_hurried: bool,
     /// The call is a terminate or a pause, not one that ends what is left of the resource on its way to something else.
     pub(crate) terminates: bool,
 }
@@ -75,12 +77,25 @@ pub(crate) struct Running {
 impl Running {
     pub(crate) fn new(entry: &'static str, asked: Option<Asked>) -> Running {
         let terminates = matches!(entry, "terminate" | "pause");
-        Running { entry, asked, sign: Instant::now(), told: None, cancelled: false, terminates }
+        Running {
+            entry,
+            asked,
+            sign: Instant::now(),
+            told: None,
+            cancelled: false,
+            is_hurried: false,
+            terminates,
+        }
     }
 
     /// The same call, in its next entry point.
     pub(crate) fn stage(&self, entry: &'static str) -> Running {
-        Running { cancelled: self.cancelled, terminates: self.terminates, ..Running::new(entry, self.asked) }
+        Running {
+            cancelled: self.cancelled,
+            is_hurried: self.is_hurried,
+            terminates: self.terminates,
+            ..Running::new(entry, self.asked)
+        }
     }
 }
 

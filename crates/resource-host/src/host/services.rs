@@ -40,6 +40,10 @@ impl Services for Offered {
         self.worker.upgrade().is_none_or(|worker| worker.cancelled())
     }
 
+    fn is_hurried(&self) -> bool {
+        self.worker.upgrade().is_some_and(|worker| worker.is_hurried())
+    }
+
     fn report(&self, alive: Result<(), String>) {
         if let Some(worker) = self.worker.upgrade() {
             worker.report(alive, &self.shared);

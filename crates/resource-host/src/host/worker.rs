@@ -20,6 +20,7 @@ use super::queue::{Asked, Inner, Job, Kind, Running, WAITING_MAX, Work};
 use super::{Shared, state_file};
 use crate::api::{Failure, NodeInfo, Spec};
 use crate::protocol::{FromHost, HostState, Outcome, Snapshot, Stuck};
+use csv_types::groups::{DOMAIN, MACHINE};
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
 use std::collections::VecDeque;
@@ -100,13 +101,25 @@ impl Worker {
     /// A call waits for its turn; a terminate goes in front, and nobody waits for anything else then.
     pub(crate) fn submit(&self, job: Job, shared: &Shared) {
         let mut inner = self.inner.lock();
+        let is_kill = matches!(&job.kind, Kind::Control { verb, .. } if verb == "kill")
+            && [MACHINE, DOMAIN].contains(&inner.spec.kind.as_str());
         if let Some(answer) = self.serve_frozen(&mut inner, &job.kind, shared) {
             self.answer(job.asked, Ok(answer), shared);
+        } else if let Some(running) =
+            inner.running.as_mut().filter(|running| is_kill && running.entry == "offline")
+        {
+            // In the queue it would wait for the shutdown that it is to end.
+            running.is_hurried = true;
+            self.answer(job.asked, Ok(serde_json::json!({})), shared);
         } else if matches!(job.kind, Kind::Terminate | Kind::Pause(_)) {
             self.put_in_front(&mut inner, job, shared);
         } else if inner.waiting.len() >= WAITING_MAX {
             let why = "too many calls are queued for this resource".to_owned();
             self.answer(job.asked, Err(Outcome::Failed { why, retry: true, elsewhere: false }), shared);
+        } else if is_kill {
+            let offline = inner.waiting.iter().position(|job| matches!(job.kind, Kind::Offline));
+            let at = offline.unwrap_or(inner.waiting.len());
+            inner.waiting.insert(at, job);
         } else {
             inner.waiting.push_back(job);
         }
@@ -244,6 +257,10 @@ impl Worker {
 
     pub(crate) fn cancelled(&self) -> bool {
         self.inner.lock().running.as_ref().is_some_and(|running| running.cancelled)
+    }
+
+    pub(crate) fn is_hurried(&self) -> bool {
+        self.inner.lock().running.as_ref().is_some_and(|running| running.is_hurried)
     }
 
     /// From the resource: it has failed, or that is over.

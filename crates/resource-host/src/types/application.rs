@@ -57,7 +57,10 @@ impl ResourceType for GenericApplication {
                     ..text("stop_timeout_ms", "milliseconds between SIGTERM and SIGKILL when it goes offline")
                 },
             ],
-            verbs: vec![("pid".to_owned(), "show the process ID".to_owned())],
+            verbs: vec![
+                ("pid".to_owned(), "show the process ID".to_owned()),
+                ("log".to_owned(), "show the end of its output on this node".to_owned()),
+            ],
             looks_alive: Duration::from_secs(5),
             is_alive: Duration::from_secs(60),
             shared: false,
@@ -128,7 +131,10 @@ impl Application {
         let identity = Identity::of(pid);
         let Some((identity, pidfd)) = identity.and_then(|identity| Some((identity, identity.hold()?))) else {
             let how = child.wait().map_or_else(|e| e.to_string(), ended_how);
-            return Err(Failure::new(format!("its process {how} immediately after starting; see its log")));
+            return Err(Failure::new(format!(
+                "its process {how} immediately after starting; {}",
+                self.where_output_is()
+            )));
         };
         if let Err(failure) = keep(&self.context, &identity) {
             let ended = processes::kill_all(Some(identity), &self.mark, &[]);
@@ -137,6 +143,12 @@ impl Application {
             return Err(ended.err().unwrap_or(failure));
         }
         self.watch(identity, pidfd, Some(child))
+    }
+
+    /// The output may hold secrets, and every reader sees why a resource has failed.
+    fn where_output_is(&self) -> String {
+        let node = self.context.node();
+        format!("its output is in {} on {}", log::path(node, &self.spec.name).display(), node.node)
     }
 
     /// csv-rhs itself, which becomes the program; see [`launch`].
@@ -170,11 +182,12 @@ impl Application {
         let pidfd = Arc::new(pidfd);
         let watch = Arc::new(Mutex::new(Watch::default()));
         let (held, seen, context) = (Arc::clone(&pidfd), Arc::clone(&watch), Arc::clone(&self.context));
+        let output = self.where_output_is();
         let waiting = move || {
             proc::wait_for_end_for_ever(&held);
             let status = child.and_then(|mut child| child.wait().ok());
             let how = status.map_or_else(|| "ended".to_owned(), ended_how);
-            let how = format!("process {} {how}", identity.pid);
+            let how = format!("process {} {how}; {output}", identity.pid);
             let mut watch = seen.lock();
             watch.ended = Some(how.clone());
             if !watch.stopping {
@@ -274,6 +287,10 @@ impl Resource for Application {
     fn control(&mut self, verb: &str, _arguments: &serde_json::Value) -> Result<serde_json::Value, Failure> {
         match verb {
             "pid" => Ok(self.look()?.identity.pid.into()),
+            "log" => Ok(serde_json::json!({
+                "path": log::path(self.context.node(), &self.spec.name),
+                "text": log::tail(self.context.node(), &self.spec.name)?,
+            })),
             _ => Err(Failure::Unsupported(format!("GenericApplication does not support \"{verb}\""))),
         }
     }

@@ -103,6 +103,7 @@ impl Evacuate {
         let kind = MoveDisk::new(&guest, disk, &self.to, self.mibps)?
             .ok_or_else(|| Problem::conflict("it is there already"))?;
         let by = Requester {
+            has_effects: true,
             user: tasks::get(task, task.id())?.user,
             needs: Role::Administer,
             expect: Default::default(),

@@ -26,6 +26,9 @@ pub struct Format {
     spec: VolumeFormat,
     /// The preferred owners, if the volume is to be added. A LUN with a label is then not formatted again.
     adds: Option<Vec<String>>,
+    /// The volume that is added must be a new one, so a label is treated as any other data.
+    #[serde(default)]
+    is_new: bool,
     has_claim: bool,
 }
 
@@ -44,13 +47,19 @@ impl Format {
     /// Fails with 429 while another LUN is being formatted.
     #[must_use]
     pub fn only(name: String, spec: VolumeFormat) -> Format {
-        Format { name, spec, adds: None, has_claim: false }
+        Format { name, spec, adds: None, is_new: false, has_claim: false }
     }
 
     /// Waits for other formats.
     #[must_use]
     pub fn and_add(name: String, spec: VolumeFormat, preferred: Vec<String>) -> Format {
-        Format { name, spec, adds: Some(preferred), has_claim: false }
+        Format { name, spec, adds: Some(preferred), is_new: false, has_claim: false }
+    }
+
+    /// As [`Format::and_add`], but never adds what is on the LUN.
+    #[must_use]
+    pub fn new_volume(name: String, spec: VolumeFormat, preferred: Vec<String>) -> Format {
+        Format { is_new: true, ..Format::and_add(name, spec, preferred) }
     }
 
     fn wait(&mut self, task: &Running) -> Result<Flow> {
@@ -133,14 +142,20 @@ impl Format {
     fn format(&mut self, task: &Running) -> Result<Flow> {
         let outputs = Format::outputs(task);
         task.show(format!("writing to {}", self.spec.lun), None);
-        let is_labelled = || self.adds.is_some() && label_name(self.spec.lun.as_ref()).is_some();
+        let is_labelled =
+            || self.adds.is_some() && !self.is_new && label_name(self.spec.lun.as_ref()).is_some();
         if !task.is_repetition() && !is_labelled() {
             self.refuse_used(task)?;
             self.run_mkfs(task, &outputs)?;
         }
         match read_reply(&outputs) {
             Ok(label) => task.set_result(label),
-            Err(_) if is_labelled() => {}
+            Err(_) if is_labelled() => {
+                task.note([format!(
+                    "{} was not formatted, because it holds a volume; its data is kept",
+                    self.spec.lun
+                )]);
+            }
             Err(problem) => return Err(problem),
         }
         self.has_claim = false;

@@ -2,6 +2,7 @@
 
 use super::{Kind, Step};
 use crate::edits::{has_neighbour, named_group, named_vm};
+use crate::effects::Effects;
 use crate::machine::Flow;
 use crate::pursuit::Pursuit;
 use crate::wait::Goal;
@@ -91,5 +92,14 @@ impl Kind for Reboot {
 
     fn claims(&self) -> Vec<Claim> {
         vec![Claim::Restart(self.vm.clone())]
+    }
+
+    /// A stop cancels a reboot too, so the VM is not started here.
+    fn undo(&mut self, task: &Running) -> Result<Flow> {
+        let (db, name) = (task.node().fresh_db()?, &self.vm);
+        let is_off = db.resources.get(name).is_some_and(|vm| !crate::edits::is_wanted(&db, vm));
+        let note = || format!("{name} was told to shut down, and stays off until `csvctl vm start {name}`");
+        task.note((is_off && task.node().effects().is_some_and(Effects::exist)).then(note));
+        Ok(Flow::Next)
     }
 }

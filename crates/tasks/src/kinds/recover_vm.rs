@@ -242,7 +242,7 @@ impl RecoverVm {
             &self.name,
             label,
             properties,
-            "Name the VM that it belongs to, or restore a backup under a new name with --as; nothing was changed.",
+            "Name the VM that it belongs to, or restore a backup under a new name with --as.",
         )
     }
 
@@ -544,11 +544,7 @@ fn damaged(listed: &Listed) -> Problem {
         listed.name,
         listed.damage.as_deref().unwrap_or_default()
     );
-    Problem::new(
-        ProblemKind::Conflict,
-        detail,
-        "Choose another one from `csvctl backup list`; nothing was changed.",
-    )
+    Problem::refusal(ProblemKind::Conflict, detail, "Choose another one from `csvctl backup list`.")
 }
 
 impl Kind for RecoverVm {

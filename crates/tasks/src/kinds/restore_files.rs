@@ -178,10 +178,10 @@ impl RestoreFiles {
                 "the restore would remove {}, which is newer than the snapshot and is used by {user}",
                 file.display()
             );
-            return Err(Problem::new(
+            return Err(Problem::refusal(
                 ProblemKind::Conflict,
                 detail,
-                "Move that file away, restore fewer paths, or use --merge; nothing was changed.",
+                "Move that file away, restore fewer paths, or use --merge.",
             ));
         }
         let volumes = Vec::from_iter(self.files.paths.keys().cloned());

@@ -67,10 +67,7 @@ impl RestoreVm {
     }
 
     fn definition(&self, db: &ClusterDb) -> Result<Vec<Command>> {
-        let clone = format!(
-            "Use `csvctl vm clone {} NEW --snapshot {}`; nothing was changed.",
-            self.name, self.snapshot
-        );
+        let clone = format!("Use `csvctl vm clone {} NEW --snapshot {}`.", self.name, self.snapshot);
         let properties =
             vm_copy::restored_properties(&self.label.kind, &self.label.properties, &self.renames);
         definition(db, &self.name, &self.label, properties, &clone)
@@ -172,12 +169,9 @@ impl RestoreVm {
             !usage.missing.contains(file)
                 || users.iter().any(|user| matches!(user, User::Vm(_) | User::Proxmox(_)))
         });
-        let next =
-            "Use `csvctl vm clone --snapshot`, or free the file first; nothing was changed.".to_owned();
-        usage.check().map_err(|problem| Problem {
-            detail: format!("cannot restore {}: {}", self.name, problem.detail),
-            next,
-            ..problem
+        let next = "Use `csvctl vm clone --snapshot`, or free the file first.";
+        usage.check().map_err(|problem| {
+            Problem::refusal(problem.kind, format!("cannot restore {}: {}", self.name, problem.detail), next)
         })
     }
 

@@ -172,10 +172,10 @@ pub fn following(
             }
         };
         let detail = format!("schedule {name} covers {old}, and cannot follow it to {new}, because {why}");
-        return Err(Problem::new(
+        return Err(Problem::refusal(
             ProblemKind::Conflict,
             detail,
-            "Remove the schedule, which keeps its snapshots, or give it the VM instead of paths; nothing was changed.",
+            "Remove the schedule, which keeps its snapshots, or give it the VM instead of paths.",
         ));
     }
     Ok(edits)
@@ -329,6 +329,7 @@ impl Plan {
             replication_error: first(&|plan| plan.replica.error.clone()),
             backed_up_unix_ms: oldest(&|plan| plan.backup_state(db)?.last_unix_ms),
             backup_error: first(&|plan| plan.backup_state(db)?.error),
+            revision: crate::property_revision(db, &keys(&self.name)[0]),
             name: self.name,
             spec: self.definition.spec,
         }

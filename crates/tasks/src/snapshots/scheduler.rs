@@ -62,7 +62,7 @@ fn role(node: &dyn Backend) -> Result<Option<bool>> {
 }
 
 fn requester(user: String) -> Requester {
-    Requester { user, needs: Role::Administer, expect: BTreeMap::new() }
+    Requester { user, needs: Role::Administer, expect: BTreeMap::new(), has_effects: false }
 }
 
 impl Scheduler<'_> {

@@ -59,10 +59,10 @@ impl Part {
             self.snapshot.files,
             self.snapshot.bytes
         );
-        Err(Problem::new(
+        Err(Problem::refusal(
             ProblemKind::Conflict,
             detail,
-            "Use another snapshot, or restore single files by their paths; nothing was changed.",
+            "Use another snapshot, or restore single files by their paths.",
         ))
     }
 
@@ -118,6 +118,7 @@ impl Part {
             pause_us,
             held: is_held,
             received: is_received,
+            current_vm: None,
         }
     }
 }
@@ -254,7 +255,7 @@ impl Inventory {
 
     pub fn missing(&self, name: &str) -> Problem {
         if let Some(volume) = self.damaged_on(name).first() {
-            return Problem::new(ProblemKind::Conflict, damage_message(volume, name), "Nothing was changed.");
+            return Problem::refusal(ProblemKind::Conflict, damage_message(volume, name), "");
         }
         match self.unavailable.first_key_value() {
             None => Problem::not_found(format!("there is no snapshot {name:?}; see `csvctl snapshot list`")),

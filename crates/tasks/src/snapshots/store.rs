@@ -65,9 +65,7 @@ impl From<Failure> for Problem {
                 message,
                 "Fix the cause and repeat the restore before you use the files.",
             ),
-            Failure::Refused(Refusal { message, .. }) => {
-                Problem::new(ProblemKind::Conflict, message, "Nothing was changed.")
-            }
+            Failure::Refused(Refusal { message, .. }) => Problem::refusal(ProblemKind::Conflict, message, ""),
         }
     }
 }

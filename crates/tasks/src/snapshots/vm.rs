@@ -174,9 +174,9 @@ pub(crate) fn check_backing(task: &Running, db: &ClusterDb, label: &VmLabel, nam
         };
         let all = Vec::from_iter(label.captured().into_iter().map(String::as_str)).join(" ");
         let next = format!(
-            "If nothing else needs its present contents, put the whole chain back with `csvctl snapshot restore {name} {all}`; nothing was changed."
+            "If nothing else needs its present contents, put the whole chain back with `csvctl snapshot restore {name} {all}`."
         );
-        return Err(Problem::new(
+        return Err(Problem::refusal(
             ProblemKind::Conflict,
             format!("snapshot {name} needs the backing file {file}, which {why}"),
             &next,

@@ -529,6 +529,10 @@ impl Domain {
             if self.context.cancelled() {
                 return Err(Failure::Cancelled);
             }
+            if self.context.is_hurried() {
+                self.context.event(EventLevel::Warning, crate::HURRIED);
+                return Ok(());
+            }
             if pressed.is_none_or(|at| at.elapsed() >= PRESS_AGAIN) {
                 pressed = Some(Instant::now());
                 // Refused by a guest that is about to end.

@@ -498,6 +498,10 @@ impl Machine {
                 running.watch.quiet(false);
                 return Err(Failure::Cancelled);
             }
+            if self.context.is_hurried() {
+                self.context.event(EventLevel::Warning, crate::HURRIED);
+                return Ok(());
+            }
             if pressed.is_none_or(|at| at.elapsed() >= PRESS_AGAIN) {
                 pressed = Some(Instant::now());
                 if running.ask("system_powerdown", json!({})).is_err() && running.process.has_ended() {
@@ -791,7 +795,10 @@ impl Resource for Machine {
             Phase::Running => {}
         }
         let until = Instant::now() + self.config.shutdown_timeout;
-        while self.next_offline != Some(OfflineAction::Kill) && self.stall.waits_until(until) {
+        while self.next_offline != Some(OfflineAction::Kill)
+            && !self.context.is_hurried()
+            && self.stall.waits_until(until)
+        {
             self.guard_against_stall();
         }
         // It can neither write what it has nor be saved.

@@ -254,7 +254,11 @@ impl ClusterDb {
         self.secrets_are_out |=
             !self.rules().replaces_secrets && crate::migrate::Rules::of(to).replaces_secrets;
         // Until then it was off by default, and a stored value does not show who has chosen it.
-        self.settings.smb_encrypt |= (self.feature_level + 1..=to).contains(&crate::db::OWNERS_LEVEL);
+        let gets_owners = (self.feature_level + 1..=to).contains(&crate::db::OWNERS_LEVEL);
+        self.settings.smb_encrypt |= gets_owners;
+        if gets_owners {
+            self.move_passwords_to_groups();
+        }
         self.feature_level = to;
         let name = self.name.clone();
         self.emit(at, EventKind::FeatureLevelRaised, None, &name, format!("feature level {to}"));

@@ -180,6 +180,7 @@ impl ClusterDb {
             return Err(Refused::Invalid(format!("group {} starts after it: change that first", other.name)));
         }
         self.groups.remove(name);
+        self.forget_passwords(name);
         self.emit(at, EventKind::GroupRemoved, None, name, format!("group {name} was removed"));
         done()
     }

@@ -9,7 +9,7 @@ use super::super::{
 };
 use super::super::{OWNERS_LEVEL, PROPERTIES_MAX};
 use super::resources::resource_bytes;
-use super::{At, PROPERTY_NAME_BYTES_MAX, check_long_name, check_name, done, is_sha256, unchanged};
+use super::{At, NAME_BYTES_MAX, PROPERTY_NAME_BYTES_MAX, check_long_name, done, is_sha256, unchanged};
 use std::collections::BTreeMap;
 
 /// Properties that the engine itself sets are shorter, and are never refused.
@@ -70,7 +70,10 @@ impl ClusterDb {
         if let Some(of) = owner {
             self.need_group_owner(&of.group, of.generation, of.node)?;
         }
-        check_name("checkpoint", name)?;
+        // It has the name of a resource or group in it.
+        let bytes_max =
+            if self.feature_level < OWNERS_LEVEL { NAME_BYTES_MAX } else { PROPERTY_NAME_BYTES_MAX };
+        check_long_name("checkpoint", name, bytes_max)?;
         check_bytes("a checkpoint", value.len(), CHECKPOINT_BYTES_MAX)?;
         room(&self.checkpoints, name, "checkpoints")?;
         self.room_for(self.checkpoints.get(name).map_or(0, |old| old.len() * 2), value.len() * 2, name)?;

@@ -147,7 +147,7 @@ impl LocalGroup {
     fn why_down(&self) -> String {
         match &self.mode {
             Mode::Run => String::new(),
-            Mode::Release => "the group is leaving this node".into(),
+            Mode::Release => "its group is being stopped or moved".into(),
             Mode::Stop(reason) => reason.clone(),
         }
     }

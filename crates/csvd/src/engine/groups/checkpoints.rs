@@ -6,6 +6,8 @@
 //! looked at every few seconds, and saved when they have changed; and once more when it has gone offline in good order, before
 //! the next owner may have it. So a crash loses what changed in the last few seconds.
 //!
+//! The passwords of a file server follow each share of its group in the same way, and are also saved when a verb changes them.
+//!
 //! A file is replaced as a whole, with owner and permissions. One that was removed is not removed elsewhere. One that is too
 //! long is told once, and stays as it is in the database. A setting stays as it is on a node that the resource has left.
 
@@ -13,10 +15,13 @@ use super::others_files::Place;
 use super::{Local, News};
 use crate::engine::Engine;
 use crate::engine::consensus::Failed;
-use csv_cluster::db::{Command, FileHead, Followed, Ownership, ResourceState};
+use csv_cluster::db::{
+    ClusterDb, Command, FileHead, Followed, Ownership, Resource, ResourceState, file_server,
+};
 use csv_cluster::groups::local::Input;
+use csv_resource_host::types::share;
 use csv_types::NodeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::fs::{MetadataExt, fchown};
@@ -49,13 +54,49 @@ enum Seen {
     Setting(Vec<u8>),
 }
 
+/// A file or setting that follows a resource.
+#[derive(Debug, Clone)]
+pub(super) struct Checkpoint {
+    key: String,
+    path: String,
+    /// It belongs to the file server of the resource's group.
+    is_of_server: bool,
+}
+
+pub(super) fn of_resource(engine: &Engine, db: &ClusterDb, resource: &Resource) -> Vec<Checkpoint> {
+    let of_server = db
+        .needs_passwords(resource)
+        .then(|| share::password_files(&engine.config.state_dir, &resource.group));
+    let of_server = of_server.unwrap_or_default();
+    let own = resource.checkpoints.iter().enumerate().filter(|(_, path)| !of_server.contains(path));
+    let own = own.map(|(index, path)| Checkpoint {
+        key: FileHead::key(&resource.name, index),
+        path: path.clone(),
+        is_of_server: false,
+    });
+    let shared = |(index, path): (usize, &String)| Checkpoint {
+        key: file_server::key(&resource.group, index),
+        path: path.clone(),
+        is_of_server: true,
+    };
+    own.chain(of_server.iter().enumerate().map(shared)).collect()
+}
+
 /// Puts files in place, in a thread; the driver hears how it went.
-pub(super) fn restore(engine: &Arc<Engine>, local: &Local, resource: &str, files: Vec<String>) {
-    let (engine, resource) = (engine.clone(), resource.to_owned());
+pub(super) fn restore(engine: &Arc<Engine>, local: &Local, files: Vec<Checkpoint>) {
+    let engine = engine.clone();
     let Local { group, generation, call } = local.clone();
     engine.runtime.clone().spawn_blocking(move || {
-        let result = files.iter().enumerate().try_for_each(|(index, path)| {
-            let kept = engine.db.read().checkpoints.get(&FileHead::key(&resource, index)).cloned();
+        let result = files.iter().try_for_each(|Checkpoint { key, path, is_of_server }| {
+            // The shares of a group start side by side, and the first one's server must keep the files that it has opened.
+            static TURN: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+            let _turn = is_of_server.then(|| TURN.lock());
+            let kept = engine.db.read().checkpoints.get(key).cloned();
+            let is_current = |kept: &Vec<u8>| {
+                FileHead::decode(kept).is_some_and(|(_, bytes)| fs::read(path).is_ok_and(|own| own == bytes))
+                    || share::is_serving(&super::spec::node_info(&engine), &group)
+            };
+            let kept = kept.filter(|kept| !(*is_of_server && is_current(kept)));
             kept.map_or(Ok(()), |kept| restore_one(path, &kept, engine.me()))
         });
         // With a full queue the resource's own time-out tells.
@@ -168,7 +209,7 @@ pub(super) fn save_before(
     engine: &Arc<Engine>,
     local: &Local,
     resource: &str,
-    files: Vec<String>,
+    files: Vec<Checkpoint>,
     input: Input,
 ) {
     let (engine, resource) = (engine.clone(), resource.to_owned());
@@ -198,8 +239,8 @@ pub(super) async fn keep_checkpoints(engine: Arc<Engine>) {
     while !engine.is_stopping() {
         let online = with_files(&engine);
         let known =
-            |key: &String| online.iter().any(|(name, ..)| key.starts_with(&format!("resource:{name}:")));
-        seen.retain(|key, _| known(key));
+            BTreeSet::from_iter(online.iter().flat_map(|(_, files, _)| files).map(|file| file.key.clone()));
+        seen.retain(|key, _| known.contains(key));
         for (resource, files, owner) in online {
             // What could not be told is told next time.
             let _later = save_files(&engine, &resource, &files, &owner, &mut seen).await;
@@ -208,21 +249,58 @@ pub(super) async fn keep_checkpoints(engine: Arc<Engine>) {
     }
 }
 
+/// Returns when the database has the passwords that a verb of this resource has changed.
+pub(super) async fn save_passwords(engine: &Engine, resource: &str, verb: &str) -> Result<(), String> {
+    let (files, owner) = {
+        let db = engine.db.read();
+        let share =
+            db.resources.get(resource).filter(|of| of.kind == "FileShare" && share::changes_passwords(verb));
+        let Some(group) = share.and_then(|share| db.groups.get(&share.group)) else { return Ok(()) };
+        let all = db
+            .resources
+            .values()
+            .filter(|of| of.group == group.name)
+            .flat_map(|of| of_resource(engine, &db, of));
+        let files = all
+            .filter(|file| file_server::parse_path(&file.path).is_some())
+            .map(|file| (file.key, file.path));
+        (
+            BTreeMap::from_iter(files),
+            Ownership { group: group.name.clone(), generation: group.generation, node: engine.me() },
+        )
+    };
+    let _turn = engine.groups.saving.lock().await;
+    let unsaved = |why: String| {
+        format!("the change may be lost when the group moves, because the cluster has not stored it: {why}")
+    };
+    for (key, path) in files {
+        let me = engine.me();
+        let looked = tokio::task::spawn_blocking(move || look(&path, None, me)).await;
+        if let Some((_, value)) =
+            looked.map_err(|error| error.to_string()).and_then(|found| found).map_err(unsaved)?
+        {
+            save_file(engine, &key, value, &owner).await.map_err(|failed| unsaved(failed.to_string()))?;
+        }
+    }
+    Ok(())
+}
+
 /// Resources that are online here and have files that follow them.
-fn with_files(engine: &Engine) -> Vec<(String, Vec<String>, Ownership)> {
+fn with_files(engine: &Engine) -> Vec<(String, Vec<Checkpoint>, Ownership)> {
     if engine.quorum.cut_off().is_some() {
         return Vec::new();
     }
     let db = engine.db.read();
-    let here = |resource: &csv_cluster::db::Resource| {
+    let here = |resource: &Resource| {
         let group = db.groups.get(&resource.group).filter(|group| {
             group.owner == Some(engine.me()) && group.incarnation == engine.incarnation.get()
         })?;
-        if resource.status.state != ResourceState::Online || resource.checkpoints.is_empty() {
+        let files = of_resource(engine, &db, resource);
+        if resource.status.state != ResourceState::Online || files.is_empty() {
             return None;
         }
         let owner = Ownership { group: group.name.clone(), generation: group.generation, node: engine.me() };
-        Some((resource.name.clone(), resource.checkpoints.clone(), owner))
+        Some((resource.name.clone(), files, owner))
     };
     db.resources.values().filter_map(here).collect()
 }
@@ -231,13 +309,18 @@ fn with_files(engine: &Engine) -> Vec<(String, Vec<String>, Ownership)> {
 async fn save_files(
     engine: &Engine,
     resource: &str,
-    files: &[String],
+    files: &[Checkpoint],
     owner: &Ownership,
     seen: &mut BTreeMap<String, Seen>,
 ) -> Result<(), String> {
     let mut left = Ok(());
-    for (index, path) in files.iter().enumerate() {
-        let name = FileHead::key(resource, index);
+    for Checkpoint { key, path, .. } in files {
+        let name = key.clone();
+        // A version that was read earlier must not be stored later.
+        let _turn = match file_server::parse_path(path) {
+            Some(_) => Some(engine.groups.saving.lock().await),
+            None => None,
+        };
         let (file, before, me) = (path.clone(), seen.get(&name).cloned(), engine.me());
         let looked = tokio::task::spawn_blocking(move || look(&file, before.as_ref(), me)).await;
         match looked {

@@ -559,13 +559,10 @@ impl Driver {
 
     /// Files that follow the resource come first.
     fn bring_online(&mut self, local: Local, resource: String) {
-        let config = self.driven.get(&local.group).and_then(|driven| driven.config.as_ref());
-        let files =
-            config.and_then(|config| config.resources.get(&resource)).map(|of| of.checkpoints.clone());
-        match files.filter(|files| !files.is_empty()) {
+        match Some(self.files(&local.group, &resource)).filter(|files| !files.is_empty()) {
             None => self.hosts.call(&resource, Entry::Online, Asker::Local(local, Doing::Online)),
             Some(files) => {
-                checkpoints::restore(&self.engine, &local, &resource, files);
+                checkpoints::restore(&self.engine, &local, files);
                 self.restoring.push((local, resource));
             }
         }

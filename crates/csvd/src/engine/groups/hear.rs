@@ -104,11 +104,11 @@ impl Driver {
         self.later(local, input);
     }
 
-    fn files(&self, group: &str, resource: &str) -> Vec<String> {
+    pub(super) fn files(&self, group: &str, resource: &str) -> Vec<checkpoints::Checkpoint> {
         let config = self.driven.get(group).and_then(|driven| driven.config.as_ref());
         config
             .and_then(|config| config.resources.get(resource))
-            .map_or_else(Vec::new, |of| of.checkpoints.clone())
+            .map_or_else(Vec::new, |of| checkpoints::of_resource(&self.engine, &self.engine.db.read(), of))
     }
 
     fn saves(&self, local: &Local, resource: &str) -> bool {

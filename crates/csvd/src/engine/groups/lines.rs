@@ -24,6 +24,7 @@ use uuid::Uuid;
 pub(super) const STEP_LIMIT: Duration = Duration::from_secs(10);
 /// A line from which nobody reads for so long is closed.
 const IDLE_LIMIT: Duration = Duration::from_secs(30);
+const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 const LINES_MAX: usize = 32;
 const READ_BYTES_MAX: usize = 128 << 10;
 /// The port of VNC's display 0 (RFC 6143, 2).
@@ -33,6 +34,8 @@ const ENDED: &str = "the connection to the guest was closed; it may have moved o
 #[derive(Debug)]
 struct Line {
     file: AsyncFd<File>,
+    /// The VM, if this is its serial line.
+    serial_of: Option<String>,
     read_from: Notify,
     /// QEMU serves one user of a serial line at a time, so a read that waits must not keep a closed line open.
     closed: watch::Sender<bool>,
@@ -67,16 +70,40 @@ impl Line {
 #[derive(Debug, Default)]
 pub(super) struct Lines(Mutex<BTreeMap<Uuid, Arc<Line>>>);
 
+/// QEMU would make a second user of a serial line wait, and pass his input to the guest when the first has left.
+fn check_free(open: &BTreeMap<Uuid, Arc<Line>>, serial_of: Option<&String>) -> Result<()> {
+    match serial_of.filter(|vm| open.values().any(|line| line.serial_of.as_ref() == Some(vm))) {
+        Some(vm) => bail!(
+            "the serial line of {vm} is in use by another user or window; it is free when that closes it"
+        ),
+        None => Ok(()),
+    }
+}
+
 impl Lines {
-    fn add(self: &Arc<Self>, id: Uuid, fd: OwnedFd) -> Result<()> {
+    /// A page that is reloaded closes its line at about the same time as it opens the next.
+    async fn await_free(&self, serial_of: Option<&String>) -> Result<()> {
+        let began = tokio::time::Instant::now();
+        loop {
+            match check_free(&self.0.lock(), serial_of) {
+                Err(_) if began.elapsed() < CLOSE_LIMIT => {}
+                outcome => return outcome,
+            }
+            tokio::time::sleep(CLOSE_LIMIT / 20).await;
+        }
+    }
+
+    fn add(self: &Arc<Self>, id: Uuid, fd: OwnedFd, serial_of: Option<String>) -> Result<()> {
         // SAFETY: The file owns its descriptor, and is never replaced or given out mutably.
         let file = unsafe { AsyncFd::register(File::from(fd)) }?;
-        let line = Arc::new(Line { file, read_from: Notify::new(), closed: watch::Sender::new(false) });
+        let line =
+            Arc::new(Line { file, serial_of, read_from: Notify::new(), closed: watch::Sender::new(false) });
         let (mut open, lines) = (self.0.lock(), self.clone());
         ensure!(
             open.len() < LINES_MAX,
             "{LINES_MAX} screens and serial lines are open on the guest's node; close one"
         );
+        check_free(&open, line.serial_of.as_ref())?;
         open.insert(id, line.clone());
         tokio::spawn(async move {
             while timeout(IDLE_LIMIT, line.read_from.notified()).await.is_ok() && !*line.closed.borrow() {}
@@ -102,6 +129,8 @@ impl Groups {
     pub(super) async fn use_line(&self, step: LineStep) -> Result<String> {
         match step {
             LineStep::Open { id, machine, kind } => {
+                let serial_of = (kind == LineKind::Serial).then(|| machine.clone());
+                self.lines.await_free(serial_of.as_ref()).await?;
                 let paths = self
                     .control(&machine, "paths", serde_json::json!({}), STEP_LIMIT)
                     .await
@@ -117,7 +146,7 @@ impl Groups {
                 let fd = timeout(STEP_LIMIT, connect(address))
                     .await?
                     .with_context(|| format!("{machine} is not responding at {address}"))?;
-                self.lines.add(id, fd)?;
+                self.lines.add(id, fd, serial_of)?;
             }
             LineStep::Read { id } => {
                 return Ok(
@@ -184,7 +213,9 @@ mod tests {
         assert!(connect(&link).await.is_err());
 
         let (lines, id) = (Arc::<Lines>::default(), Uuid::nil());
-        lines.add(id, connect(&socket).await.unwrap()).unwrap();
+        lines.add(id, connect(&socket).await.unwrap(), Some("vm".into())).unwrap();
+        let second = lines.add(Uuid::max(), connect(&socket).await.unwrap(), Some("vm".into()));
+        assert!(second.unwrap_err().to_string().contains("in use"));
         let line = lines.get(id).unwrap();
         line.write(b"typed").await.unwrap();
         let (read, ()) = tokio::join!(async move { line.read().await }, async { lines.close(id) });

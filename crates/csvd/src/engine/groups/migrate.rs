@@ -361,7 +361,8 @@ pub(crate) async fn answer_about_groups(
             Ok(Value::Null)
         }
         GroupRequest::Control { resource, verb, arguments } => {
-            engine.groups.control(&resource, &verb, arguments, SEND_LIMIT).await
+            let reply = engine.groups.control(&resource, &verb, arguments, SEND_LIMIT).await?;
+            super::checkpoints::save_passwords(engine, &resource, &verb).await.map(|()| reply)
         }
         GroupRequest::Progress { name } => {
             serde_json::to_value(engine.groups.progress(&name)).map_err(|error| error.to_string())

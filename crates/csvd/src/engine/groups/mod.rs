@@ -190,6 +190,8 @@ pub(crate) struct Groups {
     /// Groups among those whose move an administrator has cancelled.
     given_up: watch::Sender<BTreeSet<String>>,
     lines: Arc<lines::Lines>,
+    /// Held from reading the passwords of a file server until they are stored.
+    saving: tokio::sync::Mutex<()>,
     /// How busy this machine is.
     pub(crate) load: load::Load,
 }
@@ -214,6 +216,7 @@ impl Groups {
             moving: Mutex::default(),
             given_up: watch::Sender::default(),
             lines: Arc::default(),
+            saving: tokio::sync::Mutex::default(),
             load: load::Load::default(),
         }
     }

@@ -8,12 +8,13 @@ use super::migrate::GroupRequest;
 use crate::engine::Engine;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{ClusterDb, Command, LibraryType};
-use csv_resource_host::api::{Form, Property, TypeInfo, check_properties};
+use csv_resource_host::api::{Form, Property, TypeInfo, address_with_prefix, check_properties};
 use csv_resource_host::types;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+const ADDRESS: &str = "IPAddress";
 /// For another node to check.
 const ASK_LIMIT: Duration = Duration::from_secs(10);
 
@@ -130,17 +131,37 @@ pub(crate) fn complete_new(db: &ClusterDb, state_dir: &std::path::Path, command:
     {
         new.properties.insert(csv_vm::qemu::IDENTITY.to_owned(), uuid::Uuid::new_v4().to_string());
     }
-    // The shares of a group have one password database, and a domain member keeps none.
+    // Nodes of the previous release look for a group's passwords among the checkpoints of its shares.
     let passwords = types::share::password_files(state_dir, &new.group);
-    let keeps_them = |properties: &BTreeMap<String, String>| {
-        ["passdb_dir", "account_dir"].iter().any(|key| properties.contains_key(*key))
-    };
-    let mut group = db.resources.values().filter(|of| of.group == new.group);
-    let are_kept = keeps_them(&new.properties)
-        || group.any(|of| keeps_them(&of.properties) || of.checkpoints.contains(&passwords[0]));
+    let are_kept = db.feature_level >= csv_cluster::db::OWNERS_LEVEL
+        || new.properties.contains_key("passdb_dir")
+        || !db.has_own_passwords(&new.group)
+        || db.resources.values().any(|of| of.checkpoints.contains(&passwords[0]));
     if new.kind == "FileShare" && new.checkpoints.is_empty() && !are_kept {
         new.checkpoints = passwords;
     }
+}
+
+/// Refuses an address that a node or another resource has.
+fn check_address(db: &ClusterDb, command: &Command, properties: &BTreeMap<String, String>) -> Result<()> {
+    let address =
+        |properties: &BTreeMap<String, String>| Some(address_with_prefix(properties.get("address")?)?.0);
+    let name = if let Command::ResourceSet { name, .. } = command { Some(name) } else { None };
+    let before = name.and_then(|name| address(&db.resources.get(name)?.properties));
+    let Some(wanted) = address(properties).filter(|wanted| Some(*wanted) != before) else { return Ok(()) };
+    if let Some(node) = db.nodes.values().find(|node| node.addr == wanted) {
+        bail!("address: {wanted} is the address of node {}; choose an unused one", node.name);
+    }
+    let has_it =
+        |of: &&csv_cluster::db::Resource| of.kind == ADDRESS && address(&of.properties) == Some(wanted);
+    if let Some(other) = db.resources.values().find(has_it) {
+        bail!(
+            "address: {wanted} belongs to resource {} of group {}; choose an unused one",
+            other.name,
+            other.group
+        );
+    }
+    Ok(())
 }
 
 /// Refuses what a resource's type does not take.
@@ -148,6 +169,9 @@ pub(crate) async fn check_resource(engine: &Arc<Engine>, command: &Command) -> R
     let (kind, properties, library) = {
         let db = engine.db.read();
         let Some((kind, properties)) = to_check(&db, command) else { return Ok(()) };
+        if kind == ADDRESS {
+            check_address(&db, command, &properties)?;
+        }
         let library = db.types.get(&kind).map(of_library);
         (kind, properties, library)
     };

@@ -5,7 +5,7 @@
 
 use super::Told;
 use crate::engine::Engine;
-use csv_cluster::db::{Command, Group, GroupState, ResourceStatus};
+use csv_cluster::db::{Command, Group, GroupState, ResourceState, ResourceStatus};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -54,6 +54,10 @@ async fn tell_group(engine: &Engine, name: &str, told: Told, sent: &mut Sent) {
     };
     if commands.is_empty() {
         return;
+    }
+    // Whoever waits for a stop also learns what has happened during it, such as a forced power-off.
+    if told.released || told.resources.values().any(|status| status.state == ResourceState::Offline) {
+        engine.forward_events().await;
     }
     for command in commands {
         if let Err(error) = engine.consensus.propose(command, PROPOSE_LIMIT).await {

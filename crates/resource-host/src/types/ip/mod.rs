@@ -336,9 +336,8 @@ impl Resource for Address {
         if let Some(holder) = holder {
             if self.saved().is_none_or(|saved| saved.addr != self.addr || saved.interface != holder.name) {
                 return Err(Failure::new(format!(
-                    "the address {} is already on {} of this node, and the cluster did not add it; remove \
-                     it (with ip address delete, and from the node's network configuration) or choose \
-                     another address",
+                    "the address {} is already on {} of this node, and this resource did not add it; choose another \
+                     address, or remove it from the node's network configuration if nothing uses it",
                     self.addr, holder.name
                 )));
             }

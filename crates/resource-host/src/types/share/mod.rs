@@ -2,8 +2,8 @@
 //!
 //! All shares of a group are served by one smbd (`server`) on the addresses of the IPAddress resources that they depend on,
 //! under the name of their NetworkName. What a share is stands in its properties, so in the cluster database. Passwords are
-//! Samba's own (`passdb.tdb`): the group names `<state_dir>/fileserver/<group>/private/passdb.tdb` and `secrets.tdb`, which holds
-//! the server's identity, as checkpoints, or the property `passdb_dir` keeps both on the group's disk. Users of Samba are
+//! Samba's own (`passdb.tdb`): csvd keeps `<state_dir>/fileserver/<group>/private/passdb.tdb` and `secrets.tdb`, which holds
+//! the server's identity, in the cluster database, or the property `passdb_dir` keeps both on the group's disk. Users of Samba are
 //! users of the system too, on every node. If the NetworkName has a domain, the server uses its account and its winbindd instead.
 //!
 //! smbd outlives the host, which keeps nothing but the fact that the share is online. A share is served only while its path is
@@ -46,6 +46,12 @@ const REFUSALS: [&str; 3] =
 pub fn password_files(state_dir: &std::path::Path, group: &str) -> Vec<String> {
     let private = state_dir.join("fileserver").join(escape(group)).join("private");
     ["passdb.tdb", "secrets.tdb"].map(|name| private.join(name).display().to_string()).into()
+}
+
+/// Whether the verb changes the files of [`password_files`].
+#[must_use]
+pub fn changes_passwords(verb: &str) -> bool {
+    matches!(verb, "set-user" | "remove-user")
 }
 
 /// The type.
@@ -103,7 +109,7 @@ fn properties() -> Vec<Property> {
         optional(
             "passdb_dir",
             Form::Path,
-            Some("<state_dir>/fileserver/<group>/private; add it to the group's checkpoints"),
+            Some("<state_dir>/fileserver/<group>/private, which follows the group"),
             "directory of passdb.tdb and secrets.tdb, to store them on the group's disk; the same for all shares of a group",
         ),
         optional(
@@ -173,7 +179,8 @@ fn place(spec: &Spec, context: &Context, path: &Path) -> Result<Place, Failure> 
 }
 
 /// True if a share of the group is online on this node.
-pub(super) fn is_serving(node: &NodeInfo, group: &str) -> bool {
+#[must_use]
+pub fn is_serving(node: &NodeInfo, group: &str) -> bool {
     run_dir(node, group).join("shares").read_dir().is_ok_and(|mut shares| shares.next().is_some())
 }
 

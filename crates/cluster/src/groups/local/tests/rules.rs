@@ -103,7 +103,10 @@ fn release_goes_backwards_and_closes_everything() {
     let mut world = World::online(&[("a", ""), ("b", "a"), ("c", "a")]);
     world.release();
     assert_eq!(world.did(), "offline b, offline c");
-    assert_eq!(world.shown("b"), (ResourceState::OfflinePending, "the group is leaving this node".into()));
+    assert_eq!(
+        world.shown("b"),
+        (ResourceState::OfflinePending, "its group is being stopped or moved".into())
+    );
     world.done("b");
     assert_eq!(world.did(), "close b");
     assert!(!world.group.release_done());
