@@ -7,10 +7,12 @@ export interface Attempt {
   failure?: Failure;
   /** Returns whether `work` succeeded. Does nothing while earlier work is in progress. */
   run: (work: () => unknown) => Promise<boolean>;
+  /** Removes the failure, because the input that it was about has changed. */
+  clear: () => void;
 }
 
 export function useAttempt(): Attempt {
-  const [state, setState] = useState<Omit<Attempt, "run">>({ isBusy: false });
+  const [state, setState] = useState<Omit<Attempt, "run" | "clear">>({ isBusy: false });
   const isRunning = useRef(false);
   async function run(work: () => unknown): Promise<boolean> {
     if (isRunning.current) return false;
@@ -28,5 +30,6 @@ export function useAttempt(): Attempt {
       isRunning.current = false;
     }
   }
-  return { ...state, run };
+  const clear = (): void => setState((earlier) => (earlier.failure ? { isBusy: earlier.isBusy } : earlier));
+  return { ...state, run, clear };
 }

@@ -1,7 +1,7 @@
 // Requests to the API. Each has a deadline, and whatever goes wrong is thrown as a `Failure`.
 import { fetchByCockpit, inCockpit } from "./cockpit";
 
-export type Method = "GET" | "PUT" | "POST" | "DELETE";
+export type Method = "GET" | "PUT" | "PATCH" | "POST" | "DELETE";
 
 // A dead node answers nothing, so reads give up early and find the node that has taken its address.
 const READ_MS_MAX = 5_000;
@@ -31,6 +31,14 @@ export function query(parameters: Record<string, string | number | boolean | und
   return given.length ? `?${new URLSearchParams(given.map(([name, value]) => [name, String(value)]))}` : "";
 }
 
+/** A change that is refused if its object no longer has this revision. */
+export class Conditional {
+  constructor(
+    readonly body: object,
+    readonly revision?: number | null,
+  ) {}
+}
+
 export async function request<T>(
   method: Method,
   at: string,
@@ -39,10 +47,14 @@ export async function request<T>(
 ): Promise<T> {
   const deadline = new AbortController();
   const timer = setTimeout(() => deadline.abort(), limitMs);
+  const edit = body instanceof Conditional ? body : body && new Conditional(body);
   const options: RequestInit = {
     method,
-    headers: body && { "Content-Type": "application/json" },
-    body: body && JSON.stringify(body),
+    headers: edit && {
+      "Content-Type": "application/json",
+      ...(edit.revision != null && { "If-Match": `"${edit.revision}"` }),
+    },
+    body: edit && JSON.stringify(edit.body),
     cache: "no-store",
     keepalive: method === "DELETE",
     signal: deadline.signal,
@@ -52,6 +64,8 @@ export async function request<T>(
     const answer = await response.json();
     if (response.ok) return answer;
     if (response.status === 401 && at.startsWith("/v1/")) dispatchEvent(new Event(SESSION_ENDED));
+    if (response.status === 412)
+      throw new Failure(412, answer.detail, "Close this dialog, and open it again to see the change.");
     throw new Failure(response.status, answer.detail, answer.next);
   } catch (error) {
     if (error instanceof Failure) throw error;

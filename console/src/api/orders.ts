@@ -55,7 +55,8 @@ async function follow(added: Order, change: Change): Promise<Order> {
   let latest = { ...added, notes: change.notes ?? [] };
   const show = (task: Task): void => {
     const notes = [...new Set([...latest.notes, ...(task.notes ?? [])])];
-    latest = update({ ...latest, task, notes, state: task.state, problem: task.problem });
+    const isUnchanged = (task.result as { changed?: boolean } | null | undefined)?.changed === false;
+    latest = update({ ...latest, task, notes, state: task.state, problem: task.problem, isUnchanged });
   };
   refresh();
   if (!change.task) return update({ ...latest, state: "done", isUnchanged: change.changed === false });

@@ -14,11 +14,14 @@ import { Loaded } from "../parts/Loaded";
 import { Action, Panel } from "../parts/Page";
 import { Prose } from "../parts/Prose";
 import { State } from "../parts/State";
+import { vmTitle } from "../snapshots/names";
 import { CountFields, countsOf, type CountTexts } from "./counts";
 import { DirectoryField, useLastDirectory } from "./directories";
 import { TrustField } from "./TrustField";
 
 type Backup = Schemas["VmBackup"];
+
+const presentName = ({ vm, current_vm }: Backup): string => current_vm ?? vm;
 
 function ownerText(owner: Backup["owner"]): string {
   const { name, user } = (owner ?? {}) as { name?: string; user?: string };
@@ -81,14 +84,14 @@ function BackupList({ directory }: { directory: string }): ReactNode {
             of="backups"
             rows={[...rows].reverse()}
             keyOf={({ vm_id, name }) => `${vm_id} ${name}`}
-            textsOf={({ vm, name }) => [vm, name]}
+            textsOf={({ vm, current_vm, name }) => [vm, current_vm, name]}
             sortBy={{
-              VM: (backup) => backup.vm,
+              VM: presentName,
               Created: (backup) => backup.created_unix_ms,
               Stored: (backup) => backup.stored_bytes,
             }}
             columns={{
-              VM: ({ vm }) => vm,
+              VM: ({ vm, current_vm }) => vmTitle(vm, current_vm),
               Created: ({ created_unix_ms }) => dateTime(created_unix_ms),
               Kind: ({ base, damage }) =>
                 damage ? (
@@ -107,7 +110,7 @@ function BackupList({ directory }: { directory: string }): ReactNode {
                 <div className="row">
                   <DialogAction
                     verb="Restore"
-                    on={`${backup.vm} from ${backup.name}`}
+                    on={`${presentName(backup)} from ${backup.name}`}
                     needs="administer"
                     isDanger
                     unavailable={!!backup.damage && "It is damaged."}
@@ -155,12 +158,12 @@ function Restore({
     <Dialog
       {...opened}
       isDanger={!body.name}
-      onConfirm={(title) => submit(title, "POST", path`/v1/vms/${backup.vm}/recover`, body)}
+      onConfirm={(title) => submit(title, "POST", path`/v1/vms/${presentName(backup)}/recover`, body)}
     >
       <p>
         {body.name
           ? "A stopped copy is created, with its own UUID and MAC addresses."
-          : `If ${backup.vm} exists, it must be stopped, and its present state is kept in a snapshot for a week.`}
+          : `If ${presentName(backup)} exists, it must be stopped, and its present state is kept in a snapshot for a week.`}
       </p>
       <Form>
         <TextField label="New name" help="Leave it empty to restore the VM itself." {...bind("name", "")} />

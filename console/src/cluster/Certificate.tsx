@@ -18,7 +18,7 @@ export function Certificate({ web }: { web: Web }): ReactNode {
           <DialogAction
             verb="Replace"
             on="the certificate"
-            dialog={(opened) => <CertificateDialog {...opened} />}
+            dialog={(opened) => <CertificateDialog {...opened} web={web} />}
           />
           {web.certificate_pem && (
             <Action
@@ -40,15 +40,15 @@ export function Certificate({ web }: { web: Web }): ReactNode {
   );
 }
 
-function CertificateDialog(opened: Opened): ReactNode {
+function CertificateDialog({ web, ...opened }: Opened & { web: Web }): ReactNode {
   const [source, setSource] = useState<"own" | "generated">("own");
   const [chain, setChain] = useState("");
   const [key, setKey] = useState("");
-  const [names, setNames] = useState("");
+  const [names, setNames] = useState(web.names?.join(", ") ?? "");
   const spec =
     source === "own"
       ? { certificate: { chain_pem: chain, key_pem: key } }
-      : { names: names.split(/[\s,;]+/).filter(Boolean) };
+      : { names: names.split(/[\s,;]+/).filter(Boolean), new_key: true };
   return (
     <Dialog
       {...opened}

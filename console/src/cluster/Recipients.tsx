@@ -1,6 +1,8 @@
 // Where the cluster sends its alerts.
 import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
+import { Conditional } from "../api/client";
+import { changedFields, useInitial } from "../api/edits";
 import { order, submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Schemas } from "../api/types";
@@ -61,7 +63,8 @@ export function Recipients(): ReactNode {
   );
 }
 
-function RecipientsDialog({ saved, ...opened }: Opened & { saved: Notifications }): ReactNode {
+function RecipientsDialog({ saved: polled, ...opened }: Opened & { saved: Notifications }): ReactNode {
+  const saved = useInitial(polled);
   const [sendsMail, setSendsMail] = useState(Boolean(saved.mail));
   const [server, setServer] = useState(saved.mail?.server_url ?? "");
   const [from, setFrom] = useState(saved.mail?.from ?? "");
@@ -73,8 +76,11 @@ function RecipientsDialog({ saved, ...opened }: Opened & { saved: Notifications 
     webhook: webhook.trim() || null,
     redirected_after_s: delay.trim() || null,
   };
+  const patch = changedFields(useInitial(spec), spec);
+  // The mail settings are replaced as a whole.
+  const edit = new Conditional(patch, patch.mail && saved.revision);
   return (
-    <Dialog {...opened} onConfirm={(title) => submit(title, "PUT", "/v1/notifications", spec)}>
+    <Dialog {...opened} onConfirm={(title) => submit(title, "PATCH", "/v1/notifications", edit)}>
       <Form>
         <CheckField label="Send mail" value={sendsMail} onChange={setSendsMail} />
         {sendsMail && (

@@ -1,7 +1,7 @@
 // The role that each group of users has.
 import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
-import { request } from "../api/client";
+import { Conditional, Failure, request } from "../api/client";
 import { submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Role, Schemas } from "../api/types";
@@ -20,10 +20,19 @@ export const ROLES: Record<Role, string> = {
   administer: "Administer: equivalent to root on all nodes",
 };
 
-/** The API replaces all roles, so they are read again to keep other administrators' changes. */
-async function assign(title: string, group: string, role?: Role): Promise<void> {
-  const { roles } = await request<Schemas["Web"]>("GET", "/v1/web");
-  await submit(title, "PUT", "/v1/web", { roles: { ...roles, [group]: role } });
+const setRole = (title: string, group: string, role: Role | null, revision?: number): Promise<unknown> =>
+  submit(title, "PUT", "/v1/web", new Conditional({ role_edits: { [group]: role } }, revision));
+
+/** Replacing a role by mistake could lock every administrator out. */
+async function assign(title: string, group: string, role: Role): Promise<unknown> {
+  const { roles, revision } = await request<Schemas["Web"]>("GET", "/v1/web");
+  if (Object.hasOwn(roles, group) && roles[group] !== role)
+    throw new Failure(
+      409,
+      `${group} already has the role ${roles[group]}`,
+      "To replace it, select Change in its row.",
+    );
+  return setRole(title, group, role, revision);
 }
 
 export function Roles(): ReactNode {
@@ -61,7 +70,7 @@ function Assignments({ roles }: { roles: Assigned }): ReactNode {
               verb="Remove"
               on={`the role of ${group}`}
               isDanger
-              onConfirm={(title) => assign(title, group)}
+              onConfirm={(title) => setRole(title, group, null)}
             >
               Members of {group} lose this role. If it is your own, you may be unable to sign in again.
             </ConfirmAction>
@@ -74,12 +83,12 @@ function Assignments({ roles }: { roles: Assigned }): ReactNode {
 
 function RoleDialog({ saved, ...opened }: Opened & { saved?: { group: string; role: Role } }): ReactNode {
   const [group, setGroup] = useState(saved?.group ?? "");
-  const [role, setRole] = useState<Role>(saved?.role ?? "read");
+  const [role, choose] = useState<Role>(saved?.role ?? "read");
   return (
     <Dialog
       {...opened}
       isDisabled={!group.trim()}
-      onConfirm={(title) => assign(title, saved?.group ?? group.trim(), role)}
+      onConfirm={(title) => (saved ? setRole(title, saved.group, role) : assign(title, group.trim(), role))}
     >
       <Form>
         {!saved && (
@@ -90,7 +99,7 @@ function RoleDialog({ saved, ...opened }: Opened & { saved?: { group: string; ro
             onChange={setGroup}
           />
         )}
-        <Choice label="Role" value={role} onChange={setRole} options={ROLES} />
+        <Choice label="Role" value={role} onChange={choose} options={ROLES} />
       </Form>
     </Dialog>
   );

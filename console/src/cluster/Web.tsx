@@ -2,6 +2,7 @@
 import { Alert, Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { path } from "../api/client";
+import { changedFields, useInitial } from "../api/edits";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Resource } from "../api/types";
 import { NOTHING } from "../format";
@@ -56,13 +57,15 @@ function WebDialog({ web, saved, ...opened }: Opened & { web: Web; saved: string
   const [port, setPort] = useState(String(web.port));
   const [address, setAddress] = useState<string>();
   const [lifetime, setLifetime] = useState(`${web.session_s}s`);
-  const spec = {
+  const typed = {
     enabled,
     port: Number(port),
     session_s: lifetime,
     address: address?.trim() === saved ? undefined : address?.trim(),
   };
-  const disconnects = web.enabled && (!enabled || spec.port !== web.port || Boolean(saved && spec.address));
+  const spec = changedFields(useInitial(typed), typed);
+  const disconnects =
+    web.enabled && (spec.enabled === false || "port" in spec || Boolean(saved && spec.address));
   return (
     <Dialog {...opened} isDanger={disconnects} onConfirm={(title) => putWeb(title, spec)}>
       <Form>

@@ -9,6 +9,7 @@ import { bytes, dateTime, NOTHING } from "../format";
 import { ConfirmAction, Dialog, DialogAction, type Opened } from "../parts/Dialog";
 import { TextField } from "../parts/Fields";
 import { Action, Panel } from "../parts/Page";
+import { usePlace } from "../shell/address";
 import { Browser, type Entry } from "./Browser";
 import { CloneFile } from "./CloneFile";
 import { ImportDisk } from "./ImportDisk";
@@ -31,7 +32,10 @@ function listOf(names: string[]): string {
 
 /** `root` is the directory of the volume on the nodes. */
 export function Files({ volume, root }: { volume: string; root: string }): ReactNode {
-  const [directory, setDirectory] = useState("");
+  const [[tab = "", ...names], go] = usePlace();
+  const directory = names.join("/");
+  const setDirectory = (to: string): void => go(tab, ...to.split("/"));
+  const shown = directory || root.slice(root.lastIndexOf("/") + 1);
   const mayUpload = !useRefusal("administer");
   const place = { volume, directory };
   const actions = (
@@ -39,13 +43,13 @@ export function Files({ volume, root }: { volume: string; root: string }): React
       <UploadButton {...place} />
       <DialogAction
         verb="Create directory"
-        on={`in ${directory || volume}`}
+        on={`in ${shown}`}
         needs="administer"
         dialog={(opened) => <NewDirectory {...opened} {...place} />}
       />
       <DialogAction
         verb="Import disk"
-        on={`into ${directory || volume}`}
+        on={`into ${shown}`}
         needs="administer"
         dialog={(opened) => <ImportDisk {...opened} directory={directory ? join(root, directory) : root} />}
       />

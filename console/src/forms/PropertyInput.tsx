@@ -52,10 +52,19 @@ export function PropertyInput({ field, saved = "", savedSecret, edit, onChange }
     onChange: (text: string) => onChange(text === saved ? undefined : text || null),
   };
   if (field.secret || savedSecret) {
+    // Of an environment variable, only the value is hidden and replaced.
+    const variable = savedSecret?.match(/^[^=]+=/)?.[0] ?? "";
     return (
       <>
         <TextField
           {...common}
+          value={common.value.slice(variable.length)}
+          onChange={(text) =>
+            onChange(
+              text ? variable + text.replace(text.startsWith(variable) ? variable : "", "") : undefined,
+            )
+          }
+          help={variable ? `Enter only the new value of ${variable.slice(0, -1)}.` : common.help}
           type="password"
           autoComplete="new-password"
           isDisabled={edit === null}

@@ -2,6 +2,7 @@
 import type { ReactNode } from "react";
 import { path } from "../api/client";
 import { EVERY_MS, usePoll } from "../api/poll";
+import { useRefusal } from "../api/role";
 import type { Schemas } from "../api/types";
 import { dateTime, NOTHING } from "../format";
 import { durationText, retryText } from "../forms/policy";
@@ -16,6 +17,7 @@ import { ActiveDirectory } from "./ActiveDirectory";
 import { Backends } from "./Backends";
 import { providers } from "./layout";
 import { Links } from "./Links";
+import { Output } from "./Output";
 import { useResources, useType } from "./queries";
 import { ResourceActions } from "./ResourceActions";
 import { TypePanel } from "./TypePanel";
@@ -38,6 +40,7 @@ export function Resource({ name }: { name: string }): ReactNode {
 
 function Details({ resource }: Props): ReactNode {
   const polled = useType(resource.kind);
+  const hasOutput = !useRefusal("administer") && resource.kind === "GenericApplication" && resource.node;
   return (
     <>
       <Summary resource={resource} />
@@ -45,6 +48,7 @@ function Details({ resource }: Props): ReactNode {
       {resource.kind === "NetworkName" && resource.state === "online" && resource.properties.domain && (
         <ActiveDirectory name={resource.name} />
       )}
+      {hasOutput && <Output resource={resource} />}
       <Loaded from={polled}>{(type) => <TypePanel resource={resource} type={type} />}</Loaded>
       <Panel title="Properties">
         <Restricted needs="administer">

@@ -1,7 +1,8 @@
 // Adds a resource to a group, or edits one. It sends only what the user has changed.
 import { Form, FormSection, Spinner, TextInput } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
-import { path, query } from "../api/client";
+import { Conditional, path, query } from "../api/client";
+import { useInitial } from "../api/edits";
 import { submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Group, Resource, Schemas } from "../api/types";
@@ -46,11 +47,14 @@ export function ResourceDialog({ group, resource, onClose }: Props): ReactNode {
   const name = resource?.name ?? typedName.trim();
   const kind = resource?.kind ?? edits.kind;
   const verb = resource ? "Save" : "Add";
+  const revision = useInitial(resource?.revision);
+  // Lists are replaced as a whole.
+  const edited = new Conditional(
+    { ...edits, checkpoints: edits.checkpoints?.filter(Boolean) },
+    edits.checkpoints || edits.possible ? revision : undefined,
+  );
   const save = (): Promise<unknown> =>
-    submit(`${verb} ${name}`, "PUT", path`/v1/resources/${name}` + query({ exists: !!resource }), {
-      ...edits,
-      checkpoints: edits.checkpoints?.filter(Boolean),
-    });
+    submit(`${verb} ${name}`, "PUT", path`/v1/resources/${name}` + query({ exists: !!resource }), edited);
   return (
     <Dialog
       verb={verb}

@@ -2,6 +2,7 @@
 import { Form, TextInput } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { Failure, path } from "../api/client";
+import { useInitial } from "../api/edits";
 import { submit } from "../api/orders";
 import { parseObject } from "../forms/JsonField";
 import type { ResourceType } from "../forms/properties";
@@ -35,7 +36,8 @@ function declare(rows: Declared[]): Record<string, boolean> {
   return Object.fromEntries(entries);
 }
 
-export function TypeDialog({ type, known, onClose }: Props): ReactNode {
+export function TypeDialog({ type: polled, known, onClose }: Props): ReactNode {
+  const type = useInitial(polled);
   const [typedName, setName] = useState("");
   const [typedLibrary, setLibrary] = useState(type?.library ?? "");
   const [properties, setProperties] = useState<Declared[]>(type?.properties ?? []);
@@ -53,9 +55,11 @@ export function TypeDialog({ type, known, onClose }: Props): ReactNode {
         "Choose another name, or edit that type in the list.",
       );
     const manifest = parseObject("the manifest", text) ?? (type?.manifest && EMPTY_MANIFEST);
+    const keepsLibrary =
+      library === type?.library && JSON.stringify(properties) === JSON.stringify(type.properties);
     await submit(`${verb} ${name}`, "PUT", path`/v1/types/${name}`, {
-      manifest,
-      ...(library && { library, properties: declare(properties) }),
+      ...(text !== manifestText(type) && { manifest }),
+      ...(library && !keepsLibrary && { library, properties: declare(properties) }),
     });
     if (!type) location.assign(path`#/types/${name}`);
   }

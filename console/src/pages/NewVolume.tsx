@@ -2,10 +2,9 @@
 import { Alert, Form, Wizard, WizardStep } from "@patternfly/react-core";
 import { useState } from "react";
 import { useAttempt } from "../api/attempt";
-import { path } from "../api/client";
-import { complete, submit } from "../api/orders";
-import { EVERY_MS, usePoll } from "../api/poll";
-import type { FileSystem, Lun, Volume, VolumeSpec } from "../api/types";
+import { complete } from "../api/orders";
+import { useRehearsal } from "../api/rehearsal";
+import type { FileSystem, Lun, Schemas } from "../api/types";
 import { bytes } from "../format";
 import { SelectField } from "../forms/SelectField";
 import { CheckField, TextField } from "../parts/Fields";
@@ -13,26 +12,15 @@ import { Trouble } from "../parts/Loaded";
 import { LunChoice } from "../parts/LunChoice";
 import { Facts, Page, Panel } from "../parts/Page";
 import { Restricted } from "../parts/Role";
-import { takenNames } from "../volumes/names";
 
 /** The empty choice leaves it to the API, which knows the feature level and the smallest LUN for XFS. */
 const FILE_SYSTEMS: Record<FileSystem | "", string> = { "": "XFS if possible", xfs: "XFS", ext4: "ext4" };
 
 const leave = () => location.assign("#/volumes");
 
-async function create(
-  name: string,
-  lun: Lun,
-  fs: FileSystem | "",
-  options: { force: boolean; xfs_exchange: boolean; without_reservations: boolean },
-) {
-  const spec: VolumeSpec = { lun: lun.device, lun_node: lun.node, fs: fs || undefined };
+async function create(volume: Schemas["NewVolume"]): Promise<void> {
   const page = location.hash;
-  // Only this route takes options. The PUT then finds the label and adds the volume.
-  if (Object.values(options).includes(true)) {
-    await complete(`Format ${lun.device}`, "POST", path`/v1/volumes/${name}/format`, { ...spec, ...options });
-  }
-  await submit(`Create ${name}`, "PUT", path`/v1/volumes/${name}`, spec);
+  await complete(`Create ${volume.name}`, "POST", "/v1/volumes", volume);
   if (location.hash === page) leave();
 }
 
@@ -49,43 +37,36 @@ export function NewVolume() {
 }
 
 function Steps() {
-  const { run, isBusy, failure } = useAttempt();
+  const { run, isBusy, failure, clear } = useAttempt();
   const [force, setForce] = useState(false);
   const [isUnfenced, setUnfenced] = useState(false);
   const [hasPool, setHasPool] = useState(false);
   const [lun, setLun] = useState<Lun>();
   const [name, setName] = useState("");
   const [fs, setFs] = useState<FileSystem | "">("");
-  // A PUT with the name of an existing volume would succeed, and make nothing.
-  const isTaken = usePoll<Volume[]>("/v1/volumes", EVERY_MS.rarely)
-    .data?.flatMap(takenNames)
-    .some((taken) => taken.toLowerCase() === name.toLowerCase());
-  const isComplete = lun && name && !isTaken;
-  const make = () =>
-    void run(
-      () =>
-        lun &&
-        create(name, lun, fs, {
-          force,
-          xfs_exchange: hasPool && fs === "xfs",
-          without_reservations: isUnfenced,
-        }),
-    );
+  const format = lun && {
+    lun: lun.device,
+    lun_node: lun.node,
+    fs: fs || undefined,
+    force,
+    xfs_exchange: hasPool && fs === "xfs",
+  };
+  const { isAccepted, refusal } = useRehearsal(format && name ? { volume: { name, format } } : undefined);
+  const make = (): void =>
+    void run(() => format && create({ name, format: { ...format, without_reservations: isUnfenced } }));
 
   return (
-    <Wizard navAriaLabel="Steps" shouldFocusContent onClose={leave} onSave={make}>
+    <Wizard navAriaLabel="Steps" shouldFocusContent onClose={leave} onSave={make} onStepChange={clear}>
       <WizardStep id="lun" name="LUN" footer={{ isNextDisabled: !lun }}>
         <div className="stack">
           <LunChoice chosen={lun} allowsUsed={force} onChoose={setLun} />
           <CheckField label="Overwrite a LUN that has data" value={force} onChange={setForce} />
         </div>
       </WizardStep>
-      <WizardStep id="details" name="Details" isDisabled={!lun} footer={{ isNextDisabled: !isComplete }}>
+      <WizardStep id="details" name="Details" isDisabled={!lun} footer={{ isNextDisabled: !isAccepted }}>
         <Form isWidthLimited onSubmit={(event) => event.preventDefault()}>
           <TextField label="Name" isRequired value={name} onChange={(text) => setName(text.trim())} />
-          {isTaken && (
-            <Trouble problem={{ detail: `volume ${name} already exists`, next: "Choose another name." }} />
-          )}
+          {refusal && <Trouble problem={refusal} />}
           <SelectField
             label="File system"
             help="Only XFS has snapshots, from feature level 6. Below that level, and for a LUN too small for XFS, the default is ext4."
@@ -106,7 +87,7 @@ function Steps() {
       <WizardStep
         id="review"
         name="Review"
-        isDisabled={!isComplete}
+        isDisabled={!isAccepted}
         footer={{ nextButtonText: "Format and add", isNextDisabled: isBusy }}
       >
         {lun && (

@@ -10,6 +10,7 @@ import { Loaded } from "../parts/Loaded";
 import { Page, Panel } from "../parts/Page";
 import { Prose } from "../parts/Prose";
 import { VolumeList } from "../parts/VolumeList";
+import { currentName, useVolumeTitle } from "../volumes/names";
 
 const ALERTS_AT_FIRST = 5;
 const SECTION_OF: Partial<Record<AlertKind, string>> = {
@@ -18,6 +19,9 @@ const SECTION_OF: Partial<Record<AlertKind, string>> = {
   "volume-stalled": "volumes",
   "volume-filling": "volumes",
   redirected: "volumes",
+  "volume-maintenance": "volumes",
+  "vm-paused": "vms",
+  "vm-frozen": "vms",
   "node-down": "nodes",
   "group-failed": "groups",
   "vm-restarted": "vms",
@@ -67,6 +71,7 @@ export function Overview({ cluster }: { cluster: Polled<Cluster> }) {
 
 function Alerts({ alerts }: Pick<Cluster, "alerts">) {
   const [showsAll, showAll] = useState(false);
+  const nameOf = useVolumeTitle(currentName);
   return (
     <section className="stack tight" aria-label="Alerts, most urgent first" aria-live="polite">
       {alerts
@@ -81,7 +86,11 @@ function Alerts({ alerts }: Pick<Cluster, "alerts">) {
           >
             <div className="row spread">
               <Prose text={next} />
-              {SECTION_OF[kind] && <a href={path`#/${SECTION_OF[kind]}/${subject}`}>Show {subject}</a>}
+              {SECTION_OF[kind] && (
+                <a href={path`#/${SECTION_OF[kind]}/${subject}`}>
+                  Show {SECTION_OF[kind] === "volumes" ? nameOf(subject) : subject}
+                </a>
+              )}
             </div>
           </Alert>
         ))}

@@ -1,5 +1,4 @@
 // One volume: the mode of every node and its reason, and the last hour.
-import { useState } from "react";
 import { path } from "../api/client";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { NodeMode, Sample, Volume } from "../api/types";
@@ -15,6 +14,7 @@ import { State, StateOf } from "../parts/State";
 import { Tabbed } from "../parts/Tabbed";
 import { VolumeActions } from "../parts/VolumeActions";
 import { Space } from "../parts/VolumeList";
+import { usePlace } from "../shell/address";
 import { Diagnostics } from "../volumes/Diagnostics";
 import { Locks } from "../volumes/Locks";
 import { Maintenance } from "../volumes/Maintenance";
@@ -31,7 +31,7 @@ const WAYS: Record<string, string> = {
 };
 
 export function VolumePage({ name }: { name: string }) {
-  const [tab, setTab] = useState<string>();
+  const [[tab], setTab] = usePlace();
   const polled = usePoll<Volume>(path`/v1/volumes/${name}`, EVERY_MS.modes);
   return (
     <Page

@@ -40,7 +40,7 @@ export function Dialog({
   children,
 }: Props) {
   const id = useId();
-  const { isBusy, failure, run } = useAttempt();
+  const { isBusy, failure, run, clear } = useAttempt();
   const reason = useRef<HTMLDivElement>(null);
   const closer = useRef<HTMLButtonElement>(null);
   useEffect(() => void reason.current?.scrollIntoView({ block: "nearest" }), [failure]);
@@ -54,6 +54,7 @@ export function Dialog({
       <ModalBody
         className="stack"
         tabIndex={0}
+        onChange={clear}
         onSubmit={(event) => {
           event.preventDefault();
           // React also passes up the events of nested dialogs.

@@ -2,6 +2,7 @@
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Event } from "../api/types";
 import { dateTime, NOTHING, sentence } from "../format";
+import { useVolumeTitle } from "../volumes/names";
 import { List } from "./List";
 import { Loaded } from "./Loaded";
 import { Prose } from "./Prose";
@@ -19,6 +20,7 @@ interface Filter {
 export function EventList(filter: Filter) {
   const query = new URLSearchParams(Object.entries(filter).filter(([, value]) => value)).toString();
   const events = usePoll<Event[]>(`/v1/events?${query}`, EVERY_MS.list);
+  const nameOf = useVolumeTitle();
   return (
     <Loaded from={events}>
       {(rows) => (
@@ -30,7 +32,7 @@ export function EventList(filter: Filter) {
           columns={{
             Time: ({ at_unix_ms }) => <span className="unbroken">{dateTime(at_unix_ms)}</span>,
             Severity: ({ severity }) => <State is={severity} />,
-            About: ({ subject }) => subject,
+            About: ({ subject }) => nameOf(subject),
             Message: ({ message, meaning, code }) => (
               <>
                 <Prose text={message} />

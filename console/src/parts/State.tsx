@@ -32,15 +32,15 @@ export function State({ is, text = is }: { is: string; text?: string }) {
 
 /** Adds why something is not as it should be, or how far its move has come. */
 export function StateOf({
-  it: { state, reason, moving, pending_changes },
+  it: { state, reason, moving, pending_changes, saved },
 }: {
-  it: { state: string; reason: string; moving?: Movement | null } & Pick<Vm, "pending_changes">;
+  it: { state: string; reason: string; moving?: Movement | null } & Pick<Vm, "pending_changes" | "saved">;
 }) {
   const note = moving ? [`to ${moving.to}`, moving.progress].filter(Boolean).join("; ") : reason;
   const pending = pending_changes?.map(({ property }) => property).join(", ");
   return (
     <div>
-      <State is={state} />
+      <State is={state} text={saved ? "saved" : state} />
       {note && !WORDS.success.includes(state) && <Prose isSubtle text={note} />}
       {pending && <Prose isSubtle text={`Pending until the next cold start: ${pending}`} />}
       {moving?.percent != null && (

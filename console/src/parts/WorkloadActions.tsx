@@ -1,5 +1,5 @@
 // Start, stop and move, which groups and virtual machines have in common.
-import { Form } from "@patternfly/react-core";
+import { Alert, Form } from "@patternfly/react-core";
 import { useState } from "react";
 import { path } from "../api/client";
 import { order, submit } from "../api/orders";
@@ -7,6 +7,9 @@ import type { Group, Move, MoveHow, StopHow, Vm, VmStop } from "../api/types";
 import { isLibvirt } from "../vms/devices";
 import { Choice, Dialog, useTargets } from "./Dialog";
 import { Action } from "./Page";
+import { Prose } from "./Prose";
+
+const CONSOLE_GROUP = "console";
 
 interface Props {
   kind: "vms" | "groups";
@@ -85,6 +88,11 @@ function StopDialog({ kind, it, onClose }: DialogProps) {
       onConfirm={(title) => submit(title, "POST", path`/v1/${kind}/${it.name}/stop`, body)}
     >
       <p>{it.name} stays off until it is started again.</p>
+      {kind === "groups" && it.name === CONSOLE_GROUP && (
+        <Alert variant="warning" isInline component="p" title="This group has the console's address">
+          <Prose text="Browsers and API clients lose their connection. To start it again, open the console at a node's own address, or run `csvctl group online console`." />
+        </Alert>
+      )}
       {kind === "vms" && (
         <Form>
           <Choice<string>

@@ -5,8 +5,8 @@ import { dismissAll, order } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Session } from "../api/types";
 import { Loaded } from "../parts/Loaded";
+import { useHash } from "./address";
 import { Frame } from "./Frame";
-import { useHash } from "./routes";
 import { SignIn } from "./SignIn";
 
 const TOKEN_LINK = "#token=";

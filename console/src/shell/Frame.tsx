@@ -9,12 +9,13 @@ import { SessionRole } from "../api/role";
 import type { Cluster, Session } from "../api/types";
 import { dateTime } from "../format";
 import { ToldFailure, Trouble } from "../parts/Loaded";
+import { pageOf, useHash } from "./address";
 import { Orders } from "./Orders";
-import { route, SECTIONS, useHash } from "./routes";
+import { route, SECTIONS } from "./routes";
 import { toggleTheme } from "./theme";
 
 export function Frame({ session, onSignOut }: { session: Session; onSignOut: () => void }) {
-  const hash = useHash();
+  const hash = pageOf(useHash());
   const { section, name } = route(hash);
   const cluster = usePoll<Cluster>("/v1/cluster", section.at === "" ? EVERY_MS.modes : EVERY_MS.list);
   useEffect(() => void adoptTasks(session.user), [session.user]);

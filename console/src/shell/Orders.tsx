@@ -68,7 +68,7 @@ function Followed({ given }: { given: Order }) {
           <Prose text={problem.next} />
         </>
       )}
-      {given.isUnchanged && <p>No change was needed.</p>}
+      {given.isUnchanged && notes.length === 0 && <p>No change was needed.</p>}
       {notes.map((note) => (
         <Prose key={note} text={sentence(note)} />
       ))}

@@ -1,5 +1,5 @@
 // Which page an address means. It stands behind `#`, so that neither csv-web nor Cockpit has to know it.
-import { type ComponentType, useSyncExternalStore } from "react";
+import { type ComponentType } from "react";
 import type { Polled } from "../api/poll";
 import type { Cluster } from "../api/types";
 import { ClusterPage } from "../cluster/ClusterPage";
@@ -60,13 +60,6 @@ const UNKNOWN: Section = {
     </Page>
   ),
 };
-
-function subscribe(listener: () => void) {
-  addEventListener("hashchange", listener);
-  return () => removeEventListener("hashchange", listener);
-}
-
-export const useHash = () => useSyncExternalStore(subscribe, () => location.hash);
 
 export function route(hash: string): { section: Section; name?: string } {
   const [, at = "", name = ""] = hash.split("/");

@@ -1,7 +1,8 @@
 // The dialog that creates or edits a snapshot schedule.
 import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
-import { path, query } from "../api/client";
+import { Conditional, path, query } from "../api/client";
+import { changedFields, useInitial } from "../api/edits";
 import { submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Schedule, Schemas, Vm } from "../api/types";
@@ -37,7 +38,7 @@ const textsOf = (spec?: Spec) => ({
 });
 
 export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Schedule }): ReactNode {
-  const before = schedule?.spec;
+  const { spec: before, revision } = useInitial(schedule) ?? {};
   const vms = usePoll<Vm[]>("/v1/vms", EVERY_MS.rarely).data ?? [];
   const [name, setName] = useState(schedule?.name ?? "");
   const [contents, setContents] = useState(
@@ -55,7 +56,9 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
   const [replicas, setReplicas] = useState(textsOfCounts(before?.keep_replicas));
   const [backups, setBackups] = useState(textsOfCounts(before?.keep_backups));
   const bind = (key: keyof Texts) => binder(texts, setTexts)(key, "");
-  const text = (key: keyof Texts): string | undefined => texts[key].trim() || undefined;
+  const canBackUp = Boolean(contents) && contents !== PROXMOX;
+  const isHidden = (key: keyof Texts): boolean => !canBackUp && key === "backup_to";
+  const text = (key: keyof Texts): string | undefined => (!isHidden(key) && texts[key].trim()) || undefined;
   const count = (key: keyof Texts): number | undefined =>
     text(key) ? wholeNumber("A count", texts[key]) : undefined;
   const selection = (): Partial<Spec> =>
@@ -89,18 +92,34 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
     time_zone: text("time_zone"),
     replicate_to: text("replicate_to"),
     backup_to: text("backup_to"),
-    full_every: count("full_every"),
-    verify_every_s: text("verify_every"),
-    verify_mibps: count("verify_mibps"),
+    ...(text("backup_to") && { full_every: count("full_every") }),
+    ...((text("backup_to") || text("replicate_to")) && {
+      verify_every_s: text("verify_every"),
+      verify_mibps: count("verify_mibps"),
+    }),
   });
+  const [initial] = useState(spec);
+  function edit(): object {
+    const patch = changedFields(initial, spec());
+    // Lists and separate counts are replaced as a whole.
+    const replacesParts = Object.values(patch).some((value) => value && typeof value === "object");
+    return new Conditional(patch, replacesParts ? revision : undefined);
+  }
   const verb = schedule ? "Save" : "Create";
   const save = (): Promise<unknown> =>
-    submit(
-      `${verb} schedule ${name.trim()}`,
-      "PUT",
-      path`/v1/snapshot-schedules/${name.trim()}` + query({ exists: !!schedule }),
-      spec(),
-    );
+    schedule
+      ? submit(
+          `Save schedule ${name}`,
+          "PATCH",
+          path`/v1/snapshot-schedules/${name}` + query({ exists: true }),
+          edit(),
+        )
+      : submit(
+          `${verb} schedule ${name.trim()}`,
+          "PUT",
+          path`/v1/snapshot-schedules/${name.trim()}` + query({ exists: false }),
+          spec(),
+        );
   const isComplete =
     name.trim() && (contents || paths.some(Boolean)) && text("every") && /^\d+$/.test(texts.keep);
   return (
@@ -140,6 +159,12 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
           {...bind("every")}
         />
         <TextField
+          label="Time zone"
+          placeholder="UTC"
+          help="For the time of a daily run, and for the days that are kept. Such as Europe/Berlin."
+          {...bind("time_zone")}
+        />
+        <TextField
           label="Snapshots to keep"
           type="number"
           isRequired
@@ -151,7 +176,7 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
           help="Optional: another volume, or HOST:VOLUME in a cluster that every node reaches with SSH."
           {...bind("replicate_to")}
         />
-        {contents && (
+        {canBackUp && (
           <TextField
             label="Back up to"
             help="Optional: a directory that every node has mounted."
@@ -160,12 +185,6 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
         )}
         <Collapsed title="Retention and verification">
           <CountFields of="copies to keep" without="keep" value={periods} onChange={setPeriods} />
-          <TextField
-            label="Time zone"
-            placeholder="UTC"
-            help="Such as Europe/Berlin."
-            {...bind("time_zone")}
-          />
           <TextField label="Backups in a chain" placeholder="30" {...bind("full_every")} />
           <TextField
             label="Verification interval"

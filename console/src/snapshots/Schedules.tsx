@@ -34,7 +34,13 @@ export function Schedules(): ReactNode {
             of="schedules"
             rows={rows}
             keyOf={({ name }) => name}
-            textsOf={({ name, spec }) => [name, spec.vm, spec.replicate_to, ...(spec.paths ?? [])]}
+            textsOf={({ name, spec }) => [
+              name,
+              spec.vm,
+              spec.replicate_to,
+              spec.backup_to,
+              ...(spec.paths ?? []),
+            ]}
             empty={
               <Empty title="No schedules">
                 A schedule creates snapshots at an interval, deletes the oldest, and can replicate them.
@@ -69,7 +75,7 @@ export function Schedules(): ReactNode {
               "Last backup": ({ spec, backed_up_unix_ms, backup_error }) =>
                 spec.backup_to ? (
                   <Outcome
-                    text={backed_up_unix_ms ? dateTime(backed_up_unix_ms) : "None yet"}
+                    text={`${backed_up_unix_ms ? dateTime(backed_up_unix_ms) : "None yet"} in ${spec.backup_to}`}
                     error={backup_error}
                   />
                 ) : (

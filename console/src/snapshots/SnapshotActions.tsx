@@ -16,7 +16,7 @@ import { VerifyReplica } from "./VerifyReplica";
 export function SnapshotActions({ set, all }: { set: SnapshotSet; all: Snapshot[] }): ReactNode {
   const action = { on: titleOf(set), needs: "administer" } as const;
   // The API does not trust the definition of a VM in a received snapshot.
-  const vm = set.received ? undefined : set.vm?.name;
+  const vm = set.received ? undefined : (set.current_vm ?? set.vm?.name);
   const toggle = set.held ? "Release" : "Hold";
   const hold = (): Promise<boolean> =>
     order(`${toggle} ${action.on}`, "PUT", path`/v1/snapshots/${set.name}/hold` + selecting(set), {

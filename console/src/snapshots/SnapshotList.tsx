@@ -9,6 +9,7 @@ import { List } from "../parts/List";
 import { Trouble } from "../parts/Loaded";
 import { Action } from "../parts/Page";
 import { currentName, useVolumeTitle } from "../volumes/names";
+import { vmTitle } from "./names";
 import { setsOf, type SnapshotSet, total } from "./sets";
 import { SnapshotActions } from "./SnapshotActions";
 import { DamagedSnapshots, UnavailableVolumes } from "./VolumeNotes";
@@ -45,7 +46,14 @@ export function SnapshotList({ listed, vm, empty }: Props): ReactNode {
         textsOf={
           vm
             ? undefined
-            : (set) => [set.name, ...set.volumes, ...set.volumes.map(nameOf), set.vm?.name, set.schedule]
+            : (set) => [
+                set.name,
+                ...set.volumes,
+                ...set.volumes.map(nameOf),
+                set.vm?.name,
+                set.current_vm,
+                set.schedule,
+              ]
         }
         empty={empty}
         columns={{
@@ -85,7 +93,11 @@ function Name({ set: { name, held, received, schedule } }: { set: SnapshotSet })
         {held && <Label variant="outline">held</Label>}
         {received && <Label variant="outline">received</Label>}
       </div>
-      {schedule && <p className="subtle">Schedule {schedule}</p>}
+      {schedule && (
+        <p className="subtle">
+          {schedule.startsWith("backup:") ? "Base of the next backup" : `Schedule ${schedule}`}
+        </p>
+      )}
     </>
   );
 }
@@ -95,7 +107,7 @@ function volumesOf({ volumes, parts }: SnapshotSet, nameOf: (volume: string) => 
   return volumes.map((name) => (isListed(name) ? nameOf(name) : `${nameOf(name)} (missing)`)).join(", ");
 }
 
-function contentsOf({ vm, parts }: SnapshotSet, nameOf: (volume: string) => string): string {
-  if (vm) return `VM ${vm.name}${vm.quiesced ? ", file systems frozen" : ""}`;
+function contentsOf({ vm, current_vm, parts }: SnapshotSet, nameOf: (volume: string) => string): string {
+  if (vm) return `VM ${vmTitle(vm.name, current_vm)}${vm.quiesced ? ", file systems frozen" : ""}`;
   return parts.flatMap(({ volume, paths }) => paths.map((path) => `${nameOf(volume)}/${path}`)).join(", ");
 }

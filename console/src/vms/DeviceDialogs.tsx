@@ -20,8 +20,13 @@ export const WHEN_PLUGGED =
   "A running guest gets the change immediately if the bus allows that, and otherwise at its next cold start.";
 const WHEN_TAGGED = "A VLAN tag changes immediately. Other changes take effect at the VM's next cold start.";
 
-export function DiskDialog({ vm, file, ...opened }: Props & { file: string }): ReactNode {
-  const disk = useDiskForm(file, "automatic");
+export function DiskDialog({
+  vm,
+  file,
+  beside,
+  ...opened
+}: Props & { file: string; beside?: string | null }): ReactNode {
+  const disk = useDiskForm(file, "automatic", beside);
   const created = useRef("");
   async function add(title: string): Promise<void> {
     // A second attempt uses the image of the first.

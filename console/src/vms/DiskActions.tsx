@@ -69,7 +69,7 @@ export function DiskActions({ vm, disk, sizeBytes, unavailable }: Props): ReactN
 }
 
 function CdActions({ vm, disk, unavailable }: Props): ReactNode {
-  const common = { on: disk.name, needs: "administer", unavailable } as const;
+  const common = { on: disk.name, needs: "operate", unavailable } as const;
   return (
     <>
       <DialogAction

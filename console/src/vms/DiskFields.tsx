@@ -8,7 +8,7 @@ import { bytes } from "../format";
 import { Choice } from "../parts/Dialog";
 import { CheckField, TextField } from "../parts/Fields";
 import { Loaded } from "../parts/Loaded";
-import { volumeTitle } from "../volumes/names";
+import { takenNames, volumeTitle } from "../volumes/names";
 import { diskValue } from "./devices";
 
 const BUSES = { virtio: "VirtIO (fastest)", scsi: "VirtIO SCSI", sata: "SATA (needs no extra driver)" };
@@ -33,13 +33,21 @@ export interface DiskForm extends DiskChoice {
   edit: (edits: Partial<DiskChoice>) => void;
 }
 
-export function useDiskForm(defaultFile: string, defaultBus: DiskChoice["bus"] = "virtio"): DiskForm {
+/** A new image goes to the volume of the file `beside`, by default. */
+export function useDiskForm(
+  defaultFile: string,
+  defaultBus: DiskChoice["bus"] = "virtio",
+  beside?: string | null,
+): DiskForm {
   const [edits, setEdits] = useState<Partial<DiskChoice>>({});
   const polled = usePoll<Volume[]>("/v1/volumes", EVERY_MS.rarely);
   const online = polled.data?.filter(({ state }) => state === "online");
   const disk: DiskChoice = {
     source: "new",
-    volume: online?.[0],
+    volume:
+      online?.find((it) =>
+        takenNames(it).includes(beside?.split("/")[it.path.split("/").length - 1] ?? ""),
+      ) ?? online?.[0],
     file: defaultFile,
     size: "20G",
     sparse: false,

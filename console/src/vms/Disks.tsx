@@ -64,7 +64,14 @@ export function Disks({ vm, properties, usage }: Props): ReactNode {
       <DialogAction
         verb="Add disk"
         {...adding}
-        dialog={(opened) => <DiskDialog {...opened} vm={vm} file={`${vm.name}-${next}.img`} />}
+        dialog={(opened) => (
+          <DiskDialog
+            {...opened}
+            vm={vm}
+            file={`${vm.name}-${next}.img`}
+            beside={disks.find(({ kind }) => kind === "disk")?.path}
+          />
+        )}
       />
       <DialogAction verb="Add CD drive" {...adding} dialog={(opened) => <CdDialog {...opened} vm={vm} />} />
     </>

@@ -4,6 +4,8 @@ import { type ReactNode, useState } from "react";
 import { useAttempt } from "../api/attempt";
 import { path } from "../api/client";
 import { order } from "../api/orders";
+import { useRehearsal, type Verdict } from "../api/rehearsal";
+import type { Schemas } from "../api/types";
 import { FilePicker } from "../files/FilePicker";
 import { Choice } from "../parts/Dialog";
 import { CheckField, TextField } from "../parts/Fields";
@@ -15,7 +17,7 @@ import { DiskFields, type DiskForm, useDiskForm } from "./DiskFields";
 import { HardwareFields, hasScreen } from "./HardwareFields";
 import { useNameError } from "./names";
 import { DEFAULT_NIC, describeNic, type NicChoice, NicFields, nicValue } from "./NicFields";
-import { createVm } from "./requests";
+import { createVm, imageRehearsal } from "./requests";
 
 interface Draft {
   name: string;
@@ -45,13 +47,18 @@ export function NewVm(): ReactNode {
   );
 }
 
-async function create({ name, hardware, iso, nic, starts }: Draft, disk: DiskForm): Promise<void> {
-  const wizard = location.hash;
+function propertiesOf({ hardware, iso, nic }: Draft, disk: DiskForm): Properties {
   const properties: Properties = { ...hardware, disk: disk.value };
   // The firmware tries disks in order, so the ISO boots only until the disk is bootable.
   if (iso.trim()) properties.disk1 = cdValue(iso.trim());
   if (nic.link !== "none") properties.nic = nicValue(nic);
-  await createVm(name, properties, disk);
+  return properties;
+}
+
+async function create(draft: Draft, disk: DiskForm): Promise<void> {
+  const { name, starts } = draft;
+  const wizard = location.hash;
+  await createVm(name, propertiesOf(draft, disk), disk);
   if (starts) await order(`Start ${name}`, "POST", path`/v1/vms/${name}/start`);
   if (location.hash === wizard) location.assign(path`#/vms/${name}`);
 }
@@ -62,20 +69,32 @@ function Steps(): ReactNode {
   const editHardware = (edits: Properties): void => edit({ hardware: { ...draft.hardware, ...edits } });
   const name = draft.name.trim();
   const disk = useDiskForm(`${name}.img`);
-  const { run, isBusy, failure } = useAttempt();
+  const { run, isBusy, failure, clear } = useAttempt();
   const nameError = useNameError(name);
+  // Each step is checked with the ones before it.
+  const vm = (properties: Properties): Schemas["Rehearsal"] => ({ vm: { name, spec: { properties } } });
+  const details = useRehearsal(name && !nameError ? vm(draft.hardware) : undefined);
+  const image = useRehearsal(
+    details.isAccepted && disk.isComplete
+      ? (imageRehearsal(disk) ?? vm({ ...draft.hardware, disk: disk.value }))
+      : undefined,
+  );
+  const whole = useRehearsal(image.isAccepted ? vm(propertiesOf(draft, disk)) : undefined);
   // The VM appears in the lists while it is being created.
-  const hasName = isBusy || (!!name && !nameError);
-  const isIncomplete = !hasName || !disk.isComplete;
+  const hasName = isBusy || details.isAccepted;
+  const isIncomplete = !isBusy && !image.isAccepted;
+  const isRefused = !isBusy && !!whole.refusal;
+  const problem = isRefused ? whole.refusal : failure;
   return (
     <Wizard
       navAriaLabel="Steps"
       shouldFocusContent
       onClose={() => location.assign("#/vms")}
+      onStepChange={clear}
       onSave={() => void run(() => create({ ...draft, name }, disk))}
     >
       <WizardStep id="details" name="Details" isDisabled={isBusy} footer={{ isNextDisabled: !hasName }}>
-        <StepForm>
+        <StepForm verdict={details}>
           <TextField
             label="Name"
             isRequired
@@ -98,12 +117,12 @@ function Steps(): ReactNode {
         isDisabled={!hasName || isBusy}
         footer={{ isNextDisabled: isIncomplete }}
       >
-        <StepForm>
+        <StepForm verdict={image}>
           <DiskFields disk={disk} />
         </StepForm>
       </WizardStep>
       <WizardStep id="installation" name="Installation" isDisabled={isIncomplete || isBusy}>
-        <StepForm>
+        <StepForm verdict={whole}>
           <p>
             The VM boots from this image until a system is installed on its disk. Leave it empty if the disk
             already has one.
@@ -112,7 +131,7 @@ function Steps(): ReactNode {
         </StepForm>
       </WizardStep>
       <WizardStep id="network" name="Network" isDisabled={isIncomplete || isBusy}>
-        <StepForm>
+        <StepForm verdict={whole}>
           <NicFields nic={draft.nic} onChange={(nic) => edit({ nic })} />
         </StepForm>
       </WizardStep>
@@ -122,7 +141,7 @@ function Steps(): ReactNode {
         isDisabled={isIncomplete}
         footer={{
           nextButtonText: "Create",
-          isNextDisabled: isBusy,
+          isNextDisabled: isBusy || isRefused,
           isBackDisabled: isBusy,
           isCancelHidden: isBusy,
         }}
@@ -140,17 +159,18 @@ function Steps(): ReactNode {
           ) : (
             <CheckField label="Start the VM" value={draft.starts} onChange={(starts) => edit({ starts })} />
           )}
-          {failure && <Trouble problem={failure} />}
+          {problem && <Trouble problem={problem} />}
         </div>
       </WizardStep>
     </Wizard>
   );
 }
 
-function StepForm({ children }: { children: ReactNode }): ReactNode {
+function StepForm({ verdict, children }: { verdict: Verdict; children: ReactNode }): ReactNode {
   return (
     <Form isWidthLimited onSubmit={(event) => event.preventDefault()}>
       {children}
+      {verdict.refusal && <Trouble problem={verdict.refusal} />}
     </Form>
   );
 }

@@ -38,7 +38,7 @@ export function PendingChanges({ vm }: { vm: Vm }): ReactNode {
   const absent = useRefusal("administer") ? "hidden" : "not set";
   if (!vm.pending_changes?.length) return null;
   return (
-    <Panel title="Pending changes" actions={<RebootVm vm={vm} on="to apply the changes" />}>
+    <Panel title="Pending changes" actions={!vm.saved && <RebootVm vm={vm} on="to apply the changes" />}>
       <p>{WHEN_APPLIED}</p>
       <List
         of="pending changes"

@@ -29,6 +29,20 @@ export function VmActions({ vm }: { vm: Vm }): ReactNode {
   return (
     <div className="row">
       <WorkloadActions kind="vms" it={vm} />
+      {vm.saved && (
+        <ConfirmAction
+          verb="Discard saved state"
+          on={`of ${name}`}
+          needs="administer"
+          isDanger
+          onConfirm={(title) =>
+            submit(title, "POST", path`/v1/resources/${name}/control`, { verb: "discard-saved" })
+          }
+        >
+          The next start boots {name} from its disks, as after a power cut. What was only in its memory is
+          lost.
+        </ConfirmAction>
+      )}
       {isActive(vm) && (
         <>
           <Action

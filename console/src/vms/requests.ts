@@ -26,6 +26,18 @@ export function setCard(title: string, vm: Vm, nic: string, saved: Card, card: C
   return complete(title, "PUT", path`/v1/vms/${vm.name}/nics/${nic}`, spec);
 }
 
+/** What `createImage` would request. */
+export function imageRehearsal({
+  source,
+  volume,
+  file,
+  size,
+  sparse,
+}: DiskChoice): Schemas["Rehearsal"] | undefined {
+  if (source === "new" && volume)
+    return { disk: { volume: volume.name, file, spec: { size_mib: size, sparse } } };
+}
+
 /** Creates the image of a new disk. An existing file is refused, because it may hold another VM's data. */
 export async function createImage({ source, volume, file, size, sparse }: DiskChoice): Promise<void> {
   if (source !== "new" || !volume) return;

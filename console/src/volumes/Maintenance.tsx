@@ -12,9 +12,12 @@ import { Loaded } from "../parts/Loaded";
 import { Action, Panel } from "../parts/Page";
 import { TaskResult, type VolumeResult } from "../parts/TaskResult";
 import { MoveDisks } from "../vms/MoveDisks";
+import { currentName } from "./names";
 
-export function Maintenance({ volume: { name, state } }: { volume: Volume }): ReactNode {
-  const common = { on: name, needs: "administer" } as const;
+export function Maintenance({ volume }: { volume: Volume }): ReactNode {
+  const { name, state } = volume;
+  const shown = currentName(volume);
+  const common = { on: shown, needs: "administer" } as const;
   const unavailable = state !== "online" && "Bring the volume online first.";
   return (
     <>
@@ -28,7 +31,7 @@ export function Maintenance({ volume: { name, state } }: { volume: Volume }): Re
               unavailable={unavailable}
               onConfirm={(title) => submit(title, "POST", path`/v1/volumes/${name}/grow`)}
             >
-              {name} grows to the size of its LUN and stays in use. A volume cannot shrink.
+              {shown} grows to the size of its LUN and stays in use. A volume cannot shrink.
             </ConfirmAction>
           }
         >
@@ -41,7 +44,7 @@ export function Maintenance({ volume: { name, state } }: { volume: Volume }): Re
               verb="Trim"
               {...common}
               unavailable={unavailable}
-              onClick={() => order(`Trim ${name}`, "POST", path`/v1/volumes/${name}/trim`)}
+              onClick={() => order(`Trim ${shown}`, "POST", path`/v1/volumes/${name}/trim`)}
             />
           }
         >
@@ -53,13 +56,13 @@ export function Maintenance({ volume: { name, state } }: { volume: Volume }): Re
             <Action
               verb="Check"
               {...common}
-              onClick={() => order(`Check ${name}`, "POST", path`/v1/volumes/${name}/check`)}
+              onClick={() => order(`Check ${shown}`, "POST", path`/v1/volumes/${name}/check`)}
             />
           }
         >
           Scan for damage without writing to the LUN. For a complete check, take the volume offline first.
         </Panel>
-        <Panel title="Evacuate" actions={<Evacuate name={name} unavailable={unavailable} />}>
+        <Panel title="Evacuate" actions={<Evacuate volume={volume} unavailable={unavailable} />}>
           Move the disks and other files of all VMs to another volume, while the guests run.
         </Panel>
       </div>
@@ -68,11 +71,13 @@ export function Maintenance({ volume: { name, state } }: { volume: Volume }): Re
   );
 }
 
-function Evacuate({ name, unavailable }: { name: string; unavailable: string | false }): ReactNode {
+function Evacuate({ volume, unavailable }: { volume: Volume; unavailable: string | false }): ReactNode {
+  const { name } = volume;
+  const shown = currentName(volume);
   return (
     <DialogAction
       verb="Evacuate"
-      on={name}
+      on={shown}
       needs="administer"
       unavailable={unavailable}
       dialog={(opened) => (
@@ -81,7 +86,7 @@ function Evacuate({ name, unavailable }: { name: string; unavailable: string | f
           except={name}
           onMove={(title, move) => submit(title, "POST", path`/v1/volumes/${name}/evacuate`, move)}
         >
-          The files of all VMs on {name} move to the destination, one at a time. Other files stay.
+          The files of all VMs on {shown} move to the destination, one at a time. Other files stay.
         </MoveDisks>
       )}
     />

@@ -2,6 +2,7 @@
 import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { path } from "../api/client";
+import { useInitial } from "../api/edits";
 import { submit } from "../api/orders";
 import type { Volume } from "../api/types";
 import { Choice, Dialog, type Opened } from "../parts/Dialog";
@@ -12,7 +13,8 @@ export const TRANSPORTS: Record<string, string> = {
   smb: "SMB only",
 };
 
-export function SettingsDialog({ volume, ...opened }: Opened & { volume: Volume }): ReactNode {
+export function SettingsDialog({ volume: polled, ...opened }: Opened & { volume: Volume }): ReactNode {
+  const volume = useInitial(polled);
   const [preferred, setPreferred] = useState(volume.preferred);
   const [control, setControl] = useState(volume.control);
   const nodes = volume.modes.map(({ node }) => node);
@@ -24,9 +26,11 @@ export function SettingsDialog({ volume, ...opened }: Opened & { volume: Volume 
   async function save(): Promise<void> {
     const { name } = volume;
     if (String(preferred) !== String(volume.preferred))
-      await submit(`Set the preferred owners of ${name}`, "PUT", path`/v1/volumes/${name}`, { preferred });
+      await submit(`Set the preferred owners of ${opened.on}`, "PUT", path`/v1/volumes/${name}`, {
+        preferred,
+      });
     if (control !== volume.control)
-      await submit(`Set the transport of ${name}`, "PUT", path`/v1/volumes/${name}/mode`, { control });
+      await submit(`Set the transport of ${opened.on}`, "PUT", path`/v1/volumes/${name}/mode`, { control });
   }
   return (
     <Dialog {...opened} onConfirm={save}>

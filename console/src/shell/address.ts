@@ -1,0 +1,24 @@
+// The part of the address behind `#`: a section, an object, and a place on the object's page.
+import { useSyncExternalStore } from "react";
+
+function subscribe(listener: () => void): () => void {
+  addEventListener("hashchange", listener);
+  return () => removeEventListener("hashchange", listener);
+}
+
+export const useHash = (): string => useSyncExternalStore(subscribe, () => location.hash);
+
+/** Such as `#/volumes/Volume1`. */
+export const pageOf = (hash: string): string => hash.split("/").slice(0, 3).join("/");
+
+/** The names behind the page, such as a tab and a directory, and a function that replaces them. */
+export function usePlace(): [string[], (...names: string[]) => void] {
+  const hash = useHash();
+  const go = (...names: string[]): void =>
+    location.assign([pageOf(hash), ...names.filter(Boolean).map(encodeURIComponent)].join("/"));
+  try {
+    return [hash.split("/").slice(3).map(decodeURIComponent), go];
+  } catch {
+    return [[], go];
+  }
+}
