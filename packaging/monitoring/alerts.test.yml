@@ -188,3 +188,27 @@ tests:
       - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples: [{labels: '{subject="S", alertname="CsvVmEmulated"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="vm-paused",subject="S"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvVmPaused, eval_time: 10m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 11m
+        exp_samples: [{labels: '{subject="S", alertname="CsvVmPaused"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="vm-frozen",subject="S"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvVmFrozen, eval_time: 10m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 11m
+        exp_samples: [{labels: '{subject="S", alertname="CsvVmFrozen"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="volume-maintenance",subject="S"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvVolumeMaintenance, eval_time: 10m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 11m
+        exp_samples: [{labels: '{subject="S", alertname="CsvVolumeMaintenance"}', value: 1}]

@@ -187,3 +187,24 @@ groups:
         annotations:
           summary: "A replica or backup of {{ $labels.subject }} is damaged"
           description: csvctl alert list names it. Check that storage, and make a new copy.
+      - alert: CsvVmPaused
+        expr: max by (cluster, subject) (csv_alert{kind="vm-paused"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} is paused"
+          description: csvctl alert list shows the cause. Resume the VM, or fix its storage.
+      - alert: CsvVmFrozen
+        expr: max by (cluster, subject) (csv_alert{kind="vm-frozen"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The file systems of {{ $labels.subject }} are frozen"
+          description: They are thawed after the snapshot. If this lasts, check the guest agent.
+      - alert: CsvVolumeMaintenance
+        expr: max by (cluster, subject) (csv_alert{kind="volume-maintenance"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} is in maintenance, so its reads and writes wait"
+          description: End it with csvctl volume maintenance off.
