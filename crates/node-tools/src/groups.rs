@@ -35,3 +35,8 @@ pub enum LineStep {
         id: uuid::Uuid,
     },
 }
+
+impl LineStep {
+    /// The answer to `Close` for a line that is not open.
+    pub const NOT_OPEN: &str = "not open";
+}

@@ -39,5 +39,5 @@ pub(crate) fn write(call: &Call, LineData { base64 }: LineData) -> Result<Change
 }
 
 pub(crate) fn close(call: &Call) -> Result<Change> {
-    take(call, |id| LineStep::Close { id }).map(|_| true.into())
+    take(call, |id| LineStep::Close { id }).map(|answer| (answer != LineStep::NOT_OPEN).into())
 }

@@ -38,7 +38,7 @@ impl RollingUpdate {
             .properties
             .get(KEY)
             .and_then(|value| value.rsplit_once(' '))
-            .is_some_and(|(client, _)| client == self.client);
+            .is_some_and(|(client, state)| client == self.client && state != ENDED);
         Ok(is_own && self.write(node, ENDED)?)
     }
 

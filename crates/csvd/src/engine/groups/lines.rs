@@ -159,6 +159,7 @@ impl Groups {
                     .await
                     .context("the guest is not accepting input")??;
             }
+            LineStep::Close { id } if self.lines.get(id).is_err() => return Ok(LineStep::NOT_OPEN.to_owned()),
             LineStep::Close { id } => self.lines.close(id),
         }
         Ok(String::new())
