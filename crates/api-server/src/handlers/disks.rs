@@ -5,10 +5,12 @@ use crate::names;
 use crate::{Result, programs};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, Disk, DiskSpec, Lun, Problem};
+use csv_cluster::db::Volume;
 use csv_file_helper::files::{ImageJob, Operation};
 use csv_tasks::kinds::new_file::{Contents, NewFile};
 use csv_tasks::paths;
 use csv_tasks::worker::in_helper;
+use csv_types::admin::{Answer, Request};
 use serde::Deserialize;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
@@ -194,8 +196,32 @@ pub(crate) fn put(call: &Call, spec: DiskSpec) -> Result<Change> {
         ([Some(size)], None | Some(true)) if size == bytes => Ok(false.into()),
         ([Some(size)], _) => Err(Problem::conflict(format!("{path} already exists, with {size} bytes"))),
         ([None], Some(true)) => Err(Problem::not_found(format!("{path} does not exist"))),
-        ([None], _) => call.begin(&creation),
+        ([None], _) => {
+            if spec.sparse != Some(true) {
+                check_room(call, volume, bytes)?;
+            }
+            call.begin(&creation)
+        }
     }
+}
+
+/// Only a rehearsal goes by the free space. That lags behind deletions, which the allocation itself waits for.
+fn check_room(call: &Call, volume: &Volume, bytes: u64) -> Result<()> {
+    let Answer::State { rows } = call.node().volume(&Request::State { volume: Some(volume.name.clone()) })?
+    else {
+        return Ok(());
+    };
+    let Some(space) = crate::monitor::space(&rows) else { return Ok(()) };
+    if bytes <= if call.is_rehearsal { space.free_bytes } else { space.size_bytes } {
+        return Ok(());
+    }
+    let (name, free_mib) = (volume.directory(), space.free_bytes >> 20);
+    let detail = format!("size: {} MiB do not fit on {name}, which has {free_mib} MiB free", bytes >> 20);
+    Err(Problem::refusal(
+        ProblemKind::Conflict,
+        detail,
+        "Choose a smaller size, a sparse image or another volume.",
+    ))
 }
 
 #[cfg(test)]

@@ -35,9 +35,13 @@ pub(super) fn run(mount_dir: &Path, job: ImageJob) -> Result<Value> {
                 true => Ok(()),
                 false => writeln!(io::stdout(), "{percent} writing zeros"),
             };
-            create_empty(&locate(&path)?, bytes, sparse, show)
-                .map(|()| Value::Null)
-                .map_err(Problem::conflict)
+            create_empty(&locate(&path)?, bytes, sparse, show).map(|()| Value::Null).map_err(|error| {
+                Problem::conflict(format!(
+                    "cannot allocate {} MiB for {}: {error:#}",
+                    bytes >> 20,
+                    path.display()
+                ))
+            })
         }
         ImageJob::Import { source, target, format, sparse } => {
             let show = |Progress { step, percent }| {
