@@ -71,7 +71,7 @@ pub(crate) fn to_failure(problem: &Problem) -> Failure {
 }
 
 pub(crate) fn to_problem(failure: &Failure) -> Problem {
-    Problem::new(failure.status.into(), &failure.detail, &failure.next)
+    Problem::stored(failure.status.into(), &failure.detail, &failure.next)
 }
 
 impl Running {

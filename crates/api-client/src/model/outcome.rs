@@ -45,6 +45,12 @@ impl Problem {
         Problem { unchanged: true, ..Problem::new(kind, detail, format!("{next} {UNCHANGED}").trim_start()) }
     }
 
+    /// The problem of an ended task, whose record has only these parts.
+    #[must_use]
+    pub fn stored(kind: ProblemKind, detail: &str, next: &str) -> Problem {
+        Problem { unchanged: next.ends_with(UNCHANGED), ..Problem::new(kind, detail, next) }
+    }
+
     /// The same problem, for a request that has already had an effect.
     #[must_use]
     pub fn after_effect(self) -> Problem {

@@ -178,7 +178,7 @@ fn all_answers(backend: &dyn Backend, name: &str, task: &Running) -> anyhow::Res
         if Instant::now() >= deadline {
             bail!(
                 "{silent}: no LUN size reported within {} s; run `csvctl events --local` there for the \
-                 cause. Nothing was changed",
+                 cause",
                 LOOK_LIMIT.as_secs()
             );
         }
@@ -207,7 +207,7 @@ fn agreed(seen: &BTreeMap<String, Seen>) -> anyhow::Result<Seen> {
             with_path().map(|(node, seen)| format!("{node} {}", mib(seen.lun_bytes))).collect();
         bail!(
             "the nodes see different sizes of the LUN ({}): make the storage present the new size to all \
-             of them, and try again. Nothing was changed",
+             of them, and try again",
             sizes.join(", ")
         );
     }
