@@ -107,7 +107,8 @@ pub(super) fn restore(engine: &Arc<Engine>, local: &Local, files: Vec<Checkpoint
 fn restore_one(name: &str, kept: &[u8], me: NodeId) -> Result<(), String> {
     let (head, bytes) =
         FileHead::decode(kept).ok_or_else(|| format!("cannot parse the cluster's saved copy of {name}"))?;
-    if head.path != name {
+    // A file server's passwords are in the state directory, which may differ between nodes.
+    if head.path != name && file_server::parse_path(name).is_none() {
         return Ok(());
     }
     match Followed::parse(name) {
