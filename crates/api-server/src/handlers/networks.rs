@@ -39,7 +39,7 @@ pub(crate) fn put(call: &Call, spec: NetworksSpec) -> Result<Change> {
         unused.extend(is_excluded.then_some(network));
     }
     if let Some(network) = data.iter().chain(&migration).find(|chosen| unused.contains(*chosen)) {
-        let detail = format!("cannot exclude {network} and use it for data or migration");
+        let detail = format!("{network} cannot be both excluded and selected for data or migration");
         let next = "Include it again, or select another network or any with `csvctl network use`.";
         return Err(Problem::refusal(ProblemKind::Conflict, detail, next));
     }

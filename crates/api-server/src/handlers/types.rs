@@ -82,20 +82,14 @@ pub(crate) fn get(call: &Call) -> Result<ResourceType> {
 
 pub(crate) fn put(call: &Call, TypeSpec { library, properties, manifest }: TypeSpec) -> Result<Change> {
     let (db, mut commands) = (call.node().fresh_db()?, Vec::new());
+    let mut new_library = None;
     let (name, declared): (String, Vec<String>) = match library {
         Some(library) => {
-            let is_new = db.types.get(call.name()).is_none_or(|known| known.library != library);
-            if is_new
-                && library.starts_with('/')
-                && super::disks::is_directory(call, library.clone().into())? != Some(false)
-            {
-                let detail = format!("the library {library} is not a file on {}", call.node().config().node);
-                return Err(Problem::refusal(
-                    ProblemKind::Invalid,
-                    detail,
-                    "Install it on every node first, or correct the path.",
-                ));
-            }
+            new_library = db
+                .types
+                .get(call.name())
+                .is_none_or(|known| known.library != library)
+                .then(|| library.clone());
             let (name, declared) = (call.name().to_owned(), properties.keys().cloned().collect());
             commands.push(Command::TypePut {
                 resource_type: LibraryType { name: name.clone(), library, properties },
@@ -115,6 +109,13 @@ pub(crate) fn put(call: &Call, TypeSpec { library, properties, manifest }: TypeS
             (db.properties.get(&key(&name)) != value.as_ref())
                 .then(|| Command::Property { key: key(&name), value }),
         );
+    }
+    if let Some(library) = new_library.filter(|path| path.starts_with('/'))
+        && super::disks::is_directory(call, library.clone().into())? != Some(false)
+    {
+        let detail = format!("the library {library} is not a file on {}", call.node().config().node);
+        let next = "Install it on every node first, or correct the path.";
+        return Err(Problem::refusal(ProblemKind::Invalid, detail, next));
     }
     Ok(call.node().order_all(&db, commands)?.into())
 }
