@@ -77,34 +77,15 @@ pub(super) fn stop(api: &Api, name: &str, StopHow { save, kill }: StopHow, no_wa
 }
 
 pub(super) fn reboot(api: &Api, name: &str) -> Result<()> {
-    match api.order("POST", &path("vms", name, "/reboot"), &()) {
-        Err(error) if format!("{error:#}").contains("the API has no such path") => stop_and_start(api, name)?,
-        rebooted => drop(rebooted?),
-    }
+    api.order("POST", &path("vms", name, "/reboot"), &())?;
     let group = resource::show::fetch(api, Some(&resource_of(api, name)?.group))?;
     report(api, name, group.into_iter().filter(is_vm).count() > 1)
-}
-
-/// Reboots through a node whose release has no route for it.
-fn stop_and_start(api: &Api, name: &str) -> Result<()> {
-    let Resource { name, state, properties, .. } = resource_of(api, name)?;
-    ensure!(state == "online", "{name} is not running ({state}); start it with `csvctl vm start {name}`");
-    if properties.get("offline_action").is_some_and(|action| action != "shutdown") {
-        api.call::<model::Output>(
-            "POST",
-            &path("resources", &name, "/control"),
-            &json!({ "verb": "shutdown" }),
-        )?;
-    }
-    api.order("POST", &action("vms", &name, "stop", false), &VmStop::default())?;
-    let started = api.order("POST", &action("vms", &name, "start", false), &());
-    started.map(drop).with_context(|| format!("{name} was shut down, but has not started"))
 }
 
 pub(super) fn remove_with_disks(api: &Api, name: &str) -> Result<()> {
     let result = api.remove_with("vms", name, "?disks=true")?.result();
     let deleted: Vec<String> = serde_json::from_value(result["deleted"].clone())
-        .with_context(|| format!("{name} was removed, but that node's release cannot delete its disks"))?;
+        .with_context(|| format!("{name} was removed, but the reply does not list the deleted files"))?;
     let files =
         either(deleted.is_empty(), "", &format!("; these files were deleted: {}", deleted.join("; ")));
     api.show(&json!({ "name": name, "kept": [], "deleted": deleted }), || {
