@@ -35,6 +35,9 @@ const DEFAULTS: Draft = {
   starts: true,
 };
 
+/** The API refuses a VM with nothing to boot from, and the first step has no disk yet. */
+const BOOT_STAND_IN: Properties = { kernel: "/vmlinuz" };
+
 export function NewVm(): ReactNode {
   return (
     <Page title="Create a virtual machine">
@@ -73,7 +76,7 @@ function Steps(): ReactNode {
   const nameError = useNameError(name);
   // Each step is checked with the ones before it.
   const vm = (properties: Properties): Schemas["Rehearsal"] => ({ vm: { name, spec: { properties } } });
-  const details = useRehearsal(name && !nameError ? vm(draft.hardware) : undefined);
+  const details = useRehearsal(name && !nameError ? vm({ ...draft.hardware, ...BOOT_STAND_IN }) : undefined);
   const image = useRehearsal(
     details.isAccepted && disk.isComplete
       ? (imageRehearsal(disk) ?? vm({ ...draft.hardware, disk: disk.value }))
