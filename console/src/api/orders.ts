@@ -82,16 +82,24 @@ export async function order(...[title, ...call]: Arguments): Promise<boolean> {
   }
 }
 
+/** After a conflict the page is read again, so that a reopened dialog shows the other user's change. */
+function send(method: Method, at: string, body?: object): Promise<Change> {
+  return request<Change>(method, at, body).catch((failure: Failure) => {
+    if (failure.status === 412) refresh();
+    throw failure;
+  });
+}
+
 /** Like `order`, but throws the refusal, so that a form can show it next to the user's input. */
 export async function submit(...[title, ...call]: Arguments): Promise<Change> {
-  const change = await request<Change>(...call);
+  const change = await send(...call);
   void follow(add(title), change);
   return change;
 }
 
 /** Like `submit`, but waits for the task and returns its result. Throws unless the task succeeds. */
 export async function complete<T = unknown>(...[title, ...call]: Arguments): Promise<T> {
-  const change = await request<Change>(...call);
+  const change = await send(...call);
   const { state, task, problem } = await follow(add(title), change);
   if (state === "done") return task?.result as T;
   throw problem
