@@ -6,7 +6,7 @@ export default defineConfig({
   // These workflows take several minutes; `make test-console` runs them.
   testIgnore: process.env.CSV_TEST_FULL
     ? []
-    : /\/(cluster|directories|files|groups|resource|simulated|snapshots|vm-devices|vms)\.spec\.ts$/,
+    : /\/(cluster|directories|files|groups|outages|resource|simulated|snapshots|vm-devices|vms)\.spec\.ts$/,
   outputDir: "../target/tmp/console-tests",
   reporter: "list",
   workers: 1,

@@ -23,6 +23,8 @@ export const heading = (page: Page) => page.getByRole("heading", { level: 1 });
 export const orders = (page: Page) => page.getByRole("region", { name: "Tasks" });
 export const row = (page: Page, table: string, text: string | RegExp) =>
   page.getByRole("table", { name: table }).getByRole("row").filter({ hasText: text }).first();
+/** The figure on a tile of the overview. */
+export const tile = (page: Page, text: string) => page.locator(`.figure:has(+ a:text-is("${text}"))`);
 export const go = (page: Page, to: string) => page.evaluate((to) => location.assign(`#/${to}`), to);
 
 /** Prints how long something took. A busy machine decides that too, so it is not asserted. */

@@ -115,6 +115,25 @@ test("a guest has a screen and a serial line, and the keyboard gets out of both"
   await checkAccess(page);
 });
 
+test("a second user of a serial line is refused, and gets it when the first has left", async ({ page }) => {
+  await signIn(page, "alice", "vms/web1");
+  await button(page, "Serial line").click();
+  await expectCounting(page);
+  const second = await page.context().newPage();
+  const written: string[] = [];
+  second.on("request", (request) => request.url().endsWith("/write") && written.push(request.url()));
+  await second.goto(`${served.url}/#/vms/web1`);
+  await button(second, "Serial line").click();
+  await second.getByLabel("Terminal input").press("Z");
+  await expect(second.getByRole("alert")).toContainText("in use by another user");
+  await expect(second.getByLabel("Terminal input")).toHaveCount(0);
+  await button(page, "Serial line").click();
+  await button(second, "Retry").click();
+  await expectCounting(second);
+  expect(written).toEqual([]);
+  await button(second, "Serial line").click();
+});
+
 test("a reader is refused, and the audit trail has it", async ({ page }) => {
   await signIn(page, "rita", "nodes");
   await expectDisabled(page, "Pause n1");

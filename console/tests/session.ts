@@ -2,7 +2,7 @@
 import { expect, type Page } from "@playwright/test";
 import { randomUUID } from "node:crypto";
 import type { Method } from "../src/api/client";
-import type { Role } from "../src/api/types";
+import type { Lun, Role, Volume } from "../src/api/types";
 import { button, go } from "./browser";
 import { csvctl } from "./lab";
 
@@ -17,6 +17,15 @@ export async function api<T = unknown>(method: Method, at: string, body?: object
 /** Enables the console on first use. */
 export function serve(): Promise<{ url: string; token: string }> {
   return (served ??= csvctl("--json", "lab", "console").then(JSON.parse));
+}
+
+/** Waits for the XFS volume. live.spec.ts creates it, unless a later file runs alone. */
+export async function ensureVolume2(): Promise<void> {
+  if (!(await api<Volume[]>("GET", "/v1/volumes")).some(({ name }) => name === "Volume2")) {
+    const lun = (await api<Lun[]>("GET", "/v1/luns")).find(({ used_by }) => !used_by?.startsWith("volume "))!;
+    await api("PUT", "/v1/volumes/Volume2", { lun: lun.device, lun_node: lun.node, fs: "xfs" });
+  }
+  await expect(() => csvctl("volume", "wait", "Volume2")).toPass({ timeout: 180_000 });
 }
 
 export async function signInAs(page: Page, role: Role, to = ""): Promise<void> {
