@@ -49,7 +49,7 @@ test("an upload survives a reload and a lost reply, and can be downloaded", asyn
   await page.unrouteAll();
 
   await page.reload();
-  await openFiles(page);
+  await expect(button(page, "Create directory in media")).toBeVisible();
   const resumed = page.waitForRequest(WRITES);
   await upload(page, NAME);
   expect((await resumed).url()).toMatch(/offset_bytes=1024$/);

@@ -395,6 +395,7 @@ async function openSnapshots(page: Page) {
     snapshot("vm1@a", "Volume1", {
       paths: ["vm1.img"],
       vm: { name: "vm1", kind: "VirtualMachine", properties: {}, quiesced: true },
+      current_vm: "vm1",
     }),
   ];
   Object.assign(answers, {
@@ -501,9 +502,10 @@ test("an alert leads to its schedule, and files and VMs are cloned", async ({ pa
   );
   await button(page, "Edit often").click();
   await checkAxe(page);
+  await page.getByLabel("Snapshots to keep").fill("4");
   expect(await sentTo(page, () => confirm(page, "Save"))).toEqual([
-    "PUT snapshot-schedules/often?exists=true",
-    { ...spec, every_s: "90min" },
+    "PATCH snapshot-schedules/often?exists=true",
+    { keep: 4 },
   ]);
 
   await go(page, "vms/vm1");
@@ -527,7 +529,14 @@ test("an alert leads to its schedule, and files and VMs are cloned", async ({ pa
 
 test("a VM without a copy is listed first, backed up, and restored under another name", async ({ page }) => {
   const answers = await open(page, "none");
-  const backup = { name: "b1", vm: "vm1", vm_id: "1", created_unix_ms: 1, stored_bytes: 1 };
+  const backup = {
+    name: "b1",
+    vm: "vm1",
+    current_vm: "vm1",
+    vm_id: "1",
+    created_unix_ms: 1,
+    stored_bytes: 1,
+  };
   Object.assign(answers, {
     protection: [
       { vm: "vm1", schedules: ["night"], backup_unix_ms: 1 },

@@ -1,9 +1,9 @@
 // Snapshots, clones and schedules on Volume2, which is XFS. Each test continues where the previous one ended.
 import { expect, type Locator, type Page } from "@playwright/test";
-import type { Lun, Schedule, Snapshots, Vm, Volume } from "../src/api/types";
+import type { Schedule, Snapshots, Vm } from "../src/api/types";
 import { button, checkAccess, checkAxe, confirm, expectRefusal, go, orders, row, tab, test } from "./browser";
 import { csvctl, sh } from "./lab";
-import { api, expectDisabled, signInAs } from "./session";
+import { api, ensureVolume2, expectDisabled, signInAs } from "./session";
 
 const VOLUME = "/ClusterStorage/Volume2";
 const DIR = `${VOLUME}/data`;
@@ -27,12 +27,7 @@ async function press(page: Page, name: string): Promise<void> {
 }
 
 test.beforeAll(async () => {
-  // live.spec.ts creates the volume, unless this file runs alone.
-  if (!(await api<Volume[]>("GET", "/v1/volumes")).some(({ name }) => name === "Volume2")) {
-    const lun = (await api<Lun[]>("GET", "/v1/luns")).find(({ used_by }) => !used_by)!;
-    await api("PUT", "/v1/volumes/Volume2", { lun: lun.device, lun_node: lun.node, fs: "xfs" });
-  }
-  await expect(() => csvctl("volume", "wait", "Volume2")).toPass({ timeout: 180_000 });
+  await ensureVolume2();
   await sh("n1", `mkdir ${DIR} && truncate -s 16M ${DIR}/db1.img`);
 });
 
@@ -108,8 +103,16 @@ test("one file is restored, and then all", async ({ page }) => {
   expect(await contents()).toEqual(["monday", "tuesday", "tuesday"]);
 
   await press(page, "Restore monday");
+  await page.getByLabel("Merge").check();
   await confirm(page, "Restore");
   expect(await contents()).toEqual(["monday", "monday", "tuesday"]);
+
+  await press(page, "Restore monday");
+  await confirm(page, "Restore");
+  expect(await sh("n3", `ls ${DIR}`)).toBe("a.txt\nb.txt\ndb1.img\n");
+  const undos = (await listed()).filter(({ name }) => name.startsWith("undo-"));
+  expect(undos).toHaveLength(3);
+  for (const { name } of undos) await csvctl("snapshot", "delete", name);
 });
 
 test("a file is cloned, also from a snapshot", async ({ page }) => {

@@ -84,8 +84,11 @@ test("a CD is inserted and ejected, and the model and memory wait for a cold sta
   await expect(row(page, "pending changes", "memory_mib")).toContainText("48");
 });
 
-test("an operator sees the devices and cannot change them", async ({ page }) => {
+test("an operator inserts a CD, and cannot change the other devices", async ({ page }) => {
   await signInAs(page, "operate", "vms/dev1");
   const verbs = ["Grow", "Limit", "Move", "Detach"];
-  await expectDisabled(page, "Resize dev1", "Insert CD into disk1", ...verbs.map((verb) => `${verb} disk`));
+  await expectDisabled(page, "Resize dev1", ...verbs.map((verb) => `${verb} disk`));
+  await open(page, "Insert CD into disk1", { "ISO image": `${DIR}/cd.iso` });
+  await confirm(page, "Insert CD");
+  await expect(disk(page, "disk1")).toContainText("cd.iso");
 });

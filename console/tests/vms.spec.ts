@@ -52,6 +52,10 @@ test("a VM is created and installed from an uploaded ISO", async ({ page }) => {
   await field(page, "Memory").fill("32 MB");
   await next();
   await field(page, "Size").fill("plenty");
+  await expect(alert(page, "plenty")).toBeVisible();
+  await expect(button(page, "Next")).toBeDisabled();
+  await checkAxe(page);
+  await field(page, "Size").fill("64M");
   await next();
   await press(page, "Browse for ISO image");
   const buffer = buildInstaller(test.info().outputDir);
@@ -61,12 +65,8 @@ test("a VM is created and installed from an uploaded ISO", async ({ page }) => {
   await expect(field(page, "ISO image")).toHaveValue(`${VOLUME}/app1, v2.iso`);
   await next();
   await next();
-  await press(page, "Create");
-  await expect(alert(page, "plenty")).toBeVisible();
   await checkAxe(page);
-  await press(page, "Disk");
-  await field(page, "Size").fill("64M");
-  await press(page, "Review", "Create", "Serial line");
+  await press(page, "Create", "Serial line");
   await expectBooted(page, "installer");
   await page.getByLabel("Terminal input").press("i");
   await expectBooted(page, "system");
