@@ -258,7 +258,7 @@ impl Facts {
             AlertKind::VolumeDown,
             &volume.name,
             text,
-            "Make sure that a node is up and can reach the LUN, then bring the volume online.",
+            "Make sure that a node is up and can reach the LUN. If the volume stays offline, bring it online.",
         ))
     }
 

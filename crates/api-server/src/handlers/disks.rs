@@ -169,10 +169,13 @@ pub(crate) fn list(call: &Call) -> Result<Vec<Disk>> {
 pub(crate) fn put(call: &Call, spec: DiskSpec) -> Result<Change> {
     let (node, db, file) = (call.node(), call.fresh_db()?, call.names.last().map_or("", String::as_str));
     let volume = csv_tasks::volumes::named(&db, call.name())?;
-    if file.split('/').any(|name| name.is_empty() || name.starts_with('.')) || spec.size_mib < SIZE_MIB_MIN {
-        return Err(Problem::invalid(format!(
-            "an image needs at least {SIZE_MIB_MIN} MiB, and a relative path in which no name begins with a dot"
-        )));
+    if file.split('/').any(|name| name.is_empty() || name.starts_with('.')) {
+        return Err(Problem::invalid(
+            "file: an image needs a relative path in which no name begins with a dot",
+        ));
+    }
+    if spec.size_mib < SIZE_MIB_MIN {
+        return Err(Problem::invalid(format!("size: an image needs at least {SIZE_MIB_MIN} MiB")));
     }
     let subvolume = file
         .split_once('/')
