@@ -54,6 +54,7 @@ impl Agent {
             Op::MapRead { slot, offset, len } => map_read(self.file(*slot)?, *offset, size(*len)?),
             Op::Write { slot, offset, len, seed } => write(self.file(*slot)?, *offset, size(*len)?, *seed),
             Op::SetLen { slot, size } => self.file(*slot)?.set_len(*size).map(done),
+            Op::Backdate { slot } => self.file(*slot)?.set_modified(std::time::UNIX_EPOCH).map(done),
             Op::Truncate { name, size } => truncate(&self.root.join(name), *size),
             Op::Allocate { slot, kind, offset, len } => allocate(self.file(*slot)?, *kind, *offset, *len),
             Op::Sync { slot } => self.file(*slot)?.sync_all().map(done),

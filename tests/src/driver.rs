@@ -308,6 +308,7 @@ impl<N: Node> Driver<N> {
             | Op::ReadCells { .. }
             | Op::Copy { .. }
             | Op::SyncData { .. }
+            | Op::Backdate { .. }
             | Op::Seek { .. }
             | Op::SetAttribute { .. }
             | Op::GetAttribute { .. } => {}

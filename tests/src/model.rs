@@ -121,6 +121,7 @@ impl Model {
             | Op::ReadCells { .. }
             | Op::Copy { .. }
             | Op::SyncData { .. }
+            | Op::Backdate { .. }
             | Op::Seek { .. }
             | Op::OpenToRead { .. }
             | Op::SetAttribute { .. }

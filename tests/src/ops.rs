@@ -62,6 +62,11 @@ pub enum Op {
         /// New size.
         size: u64,
     },
+    /// Sets the modification time to the epoch.
+    Backdate {
+        /// Which.
+        slot: u32,
+    },
     /// truncate by name.
     Truncate {
         /// File.

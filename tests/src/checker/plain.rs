@@ -61,6 +61,10 @@ fn rewrite(worker: &mut Worker<'_>, file: u32, size: u64) -> Result<()> {
             &Op::WriteCells { slot, by: By::Call, at, cells, stamp },
             &Change::write(at, cells, stamp),
         )?;
+        // As `rsync --inplace --times` can. The kernel drops pages when the time changes, which would hide a fault of the gate.
+        if worker.rng.below(4) > 0 && worker.call(&Op::Backdate { slot })?.is_err() {
+            return Ok(());
+        }
     }
     if worker.rng.one_in(3) {
         worker.sync(file)?;
