@@ -730,7 +730,10 @@ fn refused(lab: &Lab) -> anyhow::Result<()> {
 /// Another host of the network has the address: the group fails, and the message names that host.
 fn address_in_use(lab: &Lab) -> anyhow::Result<()> {
     let groups = Groups::of(lab, "n1");
-    let taken = lab.sh("n2", "ip -4 -o addr show dev eth0 | awk '{print $4}'")?.trim().to_owned();
+    // A node's own address would be refused at once, so n2 gets one that the cluster does not know.
+    let own = lab.sh("n2", "ip -4 -o addr show dev eth0 | awk '{print $4}'")?;
+    let taken = format!("{}.77/24", own.rsplit_once('.').context("n2 has no address")?.0);
+    lab.sh("n2", &format!("ip addr add {taken} dev eth0"))?;
     let mac = lab.sh("n2", "cat /sys/class/net/eth0/address")?.trim().to_owned();
     groups.add("address", &["--failover-threshold", "0"])?;
     let mut of = resource("address", "address", "IPAddress", &[("address", &taken)]);

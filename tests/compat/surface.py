@@ -23,8 +23,9 @@ KEYWORDS = {"state", "role", "mode", "fs", "control", "type", "failback", "move_
 KEYWORDS |= {"name", "key", "unit", "online", "memory_mib", "cpus", "preferred", "status", "enabled"}
 # Maps with keys that differ between runs.
 OPAQUE = {"db dump": {"properties", "tokens", "checkpoints", "members"}}
-# Facts that were changed on purpose. docs/upgrading.md announces each.
+# Facts that were changed on purpose. The changelog announces each.
 RETIRED = {"csvctl volume create: --fs VALUE defaults to ext4", "csvctl lab up: --fs VALUE defaults to ext4"}
+RETIRED |= {"PUT /v1/vms/{name}/cd needs administer"}
 # A subvolume has these only on a kernel without XFS quotas.
 OF_THE_HOST = {"[].used_bytes: NoneType", "[].warning: str"}
 
