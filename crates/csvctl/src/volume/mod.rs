@@ -241,14 +241,7 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
             ensure!(change.changed, "{} already owns {name}", order.to);
             Ok(())
         }
-        VolumeCommand::Evacuate { name, options } => {
-            options.run(&api()?, &path("volumes", &name, "/evacuate"), |result| {
-                format!(
-                    "moved {} files; no VM or resource uses {name} any more",
-                    result["moved"].as_array().map_or(0, Vec::len)
-                )
-            })
-        }
+        VolumeCommand::Evacuate { name, options } => evacuate(&api()?, &name, options),
         VolumeCommand::Online { name } => post(action("volumes", &name, "start", true)),
         VolumeCommand::Offline { name, force, no_wait } => {
             post(action("volumes", &name, "stop", no_wait) + if force { "&force=true" } else { "" })
@@ -266,6 +259,13 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
             client::ask_socket(&node::socket(&config), &request, client::LIMIT).map(drop)
         }
     }
+}
+
+fn evacuate(api: &Api, name: &str, options: crate::vm::devices::MoveArgs) -> anyhow::Result<()> {
+    options.run(api, &path("volumes", name, "/evacuate"), |result| {
+        let count = result["moved"].as_array().map_or(0, Vec::len);
+        format!("moved {count} files; no VM or resource uses {name} any more")
+    })
 }
 
 fn trim(api: &Api, volume: Option<String>) -> anyhow::Result<()> {
