@@ -184,3 +184,45 @@ fn an_upgrade_in_place_fails_no_operation() -> anyhow::Result<()> {
     lab.ctl("n1", &["vm", "stop", "vm", "--kill"])?;
     lab.finish()
 }
+
+/// The earlier release stored the passwords with the first share, and this one stores them with the group.
+#[test]
+#[ignore = "needs the programs of an earlier release: make test-upgrade"]
+fn a_file_server_keeps_its_passwords() -> anyhow::Result<()> {
+    let old = std::env::var_os("CSV_TEST_OLD_CSVCTL").context("CSV_TEST_OLD_CSVCTL names no csvctl")?;
+    let mut lab = Lab::start(Setup::new("passwords", &["--size", "512M"]).any_fs().release(old.as_ref()))?;
+    let own = lab.sh("n1", "ip -4 -o addr show dev eth0 | awk '{print $4}'")?;
+    let address = format!("{}.100", own.rsplit_once('.').context("n1 has no address")?.0);
+    let script = format!(
+        r#"set -e
+        csvctl group add files --preferred n1
+        csvctl resource add ip --group files --type IPAddress --set address={address}/24
+        for share in one two; do
+            mkdir {MOUNT}/$share
+            csvctl resource add $share --group files --type FileShare --depends '[ip]' \
+                --set share=$share --set path={MOUNT}/$share --set write_users=backup
+        done
+        csvctl group online files
+        csvctl resource control one set-user '{{"user": "backup", "password": "kept"}}'"#
+    );
+    lab.sh("n1", &script)?;
+    Groups::of(&lab, "n1").wait_kept("n1", "/var/lib/csv/fileserver/files/private/passdb.tdb", DEADLINE)?;
+    lab.use_programs(&tools::csvctl()?);
+    for node in ["n3", "n2", "n1"] {
+        kill_csvd(&lab, node)?;
+        start_csvd(&lab, node)?;
+        wait_state(&lab, node, node, "Up")?;
+    }
+    // Neither node has run the server before.
+    let after_the_level =
+        "csvctl cluster update-level; csvctl group offline files; csvctl resource remove one";
+    for (node, first) in [("n2", "true"), ("n3", after_the_level)] {
+        lab.sh(
+            "n1",
+            &format!("set -e; {first}; csvctl group online files; csvctl group move files --to {node}"),
+        )?;
+        let list = format!("smbclient -s /dev/null //{address}/two -U backup%kept -c ls");
+        wait::until(&format!("the password to work on {node}"), DEADLINE, || Ok(lab.sh("n1", &list).ok()))?;
+    }
+    lab.finish()
+}
