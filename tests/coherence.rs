@@ -102,14 +102,15 @@ fn xfs() -> anyhow::Result<()> {
 const SHORT: Duration = Duration::from_secs(40);
 /// Time of a long run, if `CSV_TEST_SECONDS` does not say another.
 const LONG: Duration = Duration::from_secs(1800);
-/// Around each trouble the workers go on for so long, in milliseconds.
+/// Before and after each fault, the workers run for 500 ms and up to this much more. `CSV_TEST_AROUND_MS` overrides it.
 const AROUND_MS: u64 = 2500;
 
 /// Rounds of work and trouble for some time, then a clean end of everything.
 fn in_trouble(fs: &str, short: bool) -> anyhow::Result<()> {
     let seed = rng::seed(&format!("coherence in trouble on {fs}"));
-    let seconds = std::env::var("CSV_TEST_SECONDS").ok().and_then(|text| text.parse().ok());
-    let time = seconds.map_or(if short { SHORT } else { LONG }, Duration::from_secs);
+    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let around_ms = number("CSV_TEST_AROUND_MS").unwrap_or(AROUND_MS).max(1);
+    let time = number("CSV_TEST_SECONDS").map_or(if short { SHORT } else { LONG }, Duration::from_secs);
     let troubles = trouble::chosen(short, fs)?;
     let mut setup = Setup::new("trouble", &["--size", "768M"])
         .fs(fs, BOTH_FILE_SYSTEMS)
@@ -133,7 +134,7 @@ fn in_trouble(fs: &str, short: bool) -> anyhow::Result<()> {
             Some(next) if short => next,
             _ => troubles[rng.index(troubles.len())],
         };
-        let around = [0, 1].map(|_| Duration::from_millis(500 + rng.below(AROUND_MS)));
+        let around = [0, 1].map(|_| Duration::from_millis(500 + rng.below(around_ms)));
         let mut said = String::new();
         let mut strike = |shared: &Shared| {
             std::thread::sleep(around[0]);
