@@ -60,6 +60,16 @@ impl BackingFs {
 
     /// Attributes through a descriptor that is known to be on `file`.
     pub(super) fn attr_of(&self, fd: &OwnedFd, file: FileId) -> Result<Attr> {
+        loop {
+            let mark = self.change_times.mark();
+            let mut attr = self.stored_attr(fd, file)?;
+            if self.change_times.show(file, &mut attr, mark) {
+                return Ok(attr);
+            }
+        }
+    }
+
+    fn stored_attr(&self, fd: &OwnedFd, file: FileId) -> Result<Attr> {
         let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
         let mut looks = 0;
         // Nobody's lock is held here. A size that ran ahead has its logical size noted; nothing noted and a count
@@ -88,7 +98,6 @@ impl BackingFs {
         {
             attr.mtime = Some(Time { s: time.tv_sec, ns: u32::try_from(time.tv_nsec).unwrap_or(0) });
         }
-        attr.ctime = attr.ctime.map(|on_disk| self.change_times.shown_change_time(file, on_disk));
         if self.orphans().contains(file) || (file == self.root && attr.nlink > 2) {
             // The name in our own directory, and our own directory in the root, are nobody else's business.
             attr.nlink = attr.nlink.saturating_sub(1);

@@ -36,6 +36,7 @@ mod latch;
 mod mount;
 mod name_changes;
 mod names;
+mod new_times;
 mod orphans;
 mod outcomes;
 mod private_blocks;
@@ -120,8 +121,7 @@ pub struct BackingFs {
     /// Noted sizes removed so far, see `size.rs`.
     settled: AtomicU64,
     change_times: times::ChangeTimes,
-    /// The time of a write has been set since [`BackingFs::commit_times`].
-    has_new_times: AtomicBool,
+    new_times: Mutex<new_times::NewTimes>,
     latch: latch::Latch,
     damage: Arc<Damage>,
 }

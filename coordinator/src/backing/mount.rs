@@ -208,7 +208,7 @@ impl BackingFs {
             block_bytes,
             fds,
             journaled: Mutex::default(),
-            has_new_times: false.into(),
+            new_times: parking_lot::Mutex::default(),
             orphans: Mutex::new(OrphanSet::default()),
             intents: super::intent_log::IntentLog::default(),
             name_changes: super::name_changes::NameChanges::default(),

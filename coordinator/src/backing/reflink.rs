@@ -279,8 +279,7 @@ impl Reflinks<'_> {
         fd: &OwnedFd,
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let mtime = keep_mtime(fd)?;
-        self.0.change_times.unseen(file, fd, || change().and(rustix::fs::futimens(fd, &mtime)))
+        self.0.change_times.keeping_mtime(file, fd, change)
     }
 
     /// XFS copies through the page cache and waits for the writeback. After an error, pages may still be dirty.

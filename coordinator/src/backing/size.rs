@@ -6,7 +6,6 @@
 //! in between leaves the attribute, and the next coordinator settles again: cutting twice to one size is
 //! harmless.
 
-use super::attr::keep_mtime;
 use super::{BackingFs, Result, errno, or_by_path};
 use csv_lun::sys;
 use csv_types::FileId;
@@ -89,14 +88,12 @@ impl SizeJournal<'_> {
     pub fn settle_size(&self, file: FileId, size: u64) -> Result<()> {
         let fd = self.fs.changing_fd(file)?;
         self.no_stale_tail(file, &fd, size)?;
-        let mtime = keep_mtime(&fd)?;
         self.fs.change_times.unseen(file, &fd, || {
             // A crash between cut and removal must settle at the new size, not at an older one.
             if logical_size_of(&fd)?.is_some_and(|noted| noted != size) {
                 rustix::fs::fsetxattr(&fd, NAME, &size.to_le_bytes(), XattrFlags::empty())?;
             }
-            rustix::fs::ftruncate(&fd, size)?;
-            rustix::fs::futimens(&fd, &mtime)?;
+            self.fs.change_times.keeping_mtime(file, &fd, || rustix::fs::ftruncate(&fd, size))?;
             self.forget_noted(&fd)
         })
     }

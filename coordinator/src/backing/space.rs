@@ -4,7 +4,6 @@
 //! can mark an extent as written. So space is filled with zeros by the file system first, and its allocation is
 //! in the journal before it is granted (safety rule 3).
 
-use super::attr::keep_mtime;
 use super::data::{DIRECT_ALIGN, pwrite_full, read_only_fd};
 use super::{BackingFs, FsKind, Result, errno};
 use csv_layout::Extent;
@@ -176,17 +175,14 @@ impl Space<'_> {
         let gaps = gaps_of(&raw, range);
         let size = u64::try_from(rustix::fs::fstat(&fd)?.st_size).map_err(|_| Errno::IO)?;
         if !gaps.is_empty() || size < range.end {
-            let mtime = keep_mtime(&fd)?;
             // The size moves also where the last block is there already: what a node writes behind a size that
             // stayed would be zeroed by the file system when the size moves later.
-            self.fs.change_times.unseen(file, &fd, || {
+            self.fs.change_times.keeping_mtime(file, &fd, || {
                 let filled = self.fill(file, &fd, &gaps).and_then(|()| grow(&fd, range.end));
                 if filled.is_err() {
                     give_back(&fd, &gaps, size);
                 }
-                // The failure to report is the first one.
-                let mtime_kept = rustix::fs::futimens(&fd, &mtime);
-                filled.and(mtime_kept)
+                filled
             })?;
         }
         self.fs.latch.pass(rustix::fs::fsync(&fd))?;
@@ -211,8 +207,7 @@ impl Space<'_> {
             }
             gaps.extend(gaps_of(&raw, *range));
         }
-        let mtime = keep_mtime(&fd)?;
-        self.fs.change_times.unseen(file, &fd, || {
+        self.fs.change_times.keeping_mtime(file, &fd, || {
             let filled = gaps.iter().try_for_each(|gap| {
                 let zeros = usize::try_from(gap.range.len()).ok().and_then(|len| ZEROS.get(..len));
                 pwrite_full(&fd, zeros.ok_or(Errno::INVAL)?, gap.range.start)
@@ -220,7 +215,7 @@ impl Space<'_> {
             if filled.is_err() {
                 give_back(&fd, &gaps, u64::MAX);
             }
-            filled.and(rustix::fs::futimens(&fd, &mtime))
+            filled
         })?;
         match sys::write_back(&fd, sys::WriteBack::Finish).map_err(errno) {
             // A thin LUN is full. Only these zeros were dirty, so no data is lost.
@@ -240,13 +235,10 @@ impl Space<'_> {
         mut ranges: impl Iterator<Item = ByteRange>,
     ) -> Result<()> {
         let fd = self.fs.changing_fd(file)?;
-        let mtime = keep_mtime(&fd)?;
         let reserve = |range: ByteRange| {
             rustix::fs::fallocate(&fd, FallocateFlags::KEEP_SIZE, range.start, range.len())
         };
-        self.fs
-            .change_times
-            .unseen(file, &fd, || ranges.try_for_each(reserve).and(rustix::fs::futimens(&fd, &mtime)))
+        self.fs.change_times.keeping_mtime(file, &fd, || ranges.try_for_each(reserve))
     }
 
     fn fill(&self, file: FileId, fd: &OwnedFd, gaps: &[Gap]) -> Result<()> {

@@ -4,15 +4,19 @@
 //!
 //! So the time that was shown before such a change is kept, and shown for as long as the file system's own time is the one that
 //! the change left behind. Kept in memory only: the next coordinator shows what the file system has.
+//!
+//! Some of these changes move the modification time too, which is then put back. Attributes are read without the file's lock, so
+//! the earlier times are also shown while a change is in progress.
 
+use super::attr::keep_mtime;
 use super::{BackingFs, Result};
-use csv_proto::{SetAttr, Time};
+use csv_proto::{Attr, SetAttr, Time};
 use csv_types::FileId;
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, StatxFlags};
+use rustix::fs::{AtFlags, StatxFlags, Timespec};
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::Ordering;
 
 /// Files whose change time is kept, at most; more begin anew, which shows some times as the file system has them.
 const KEPT_MAX: usize = 65_536;
@@ -23,8 +27,51 @@ struct Kept {
     shown: Time,
 }
 
+/// What is shown of a file while changes are in progress.
+#[derive(Debug, Clone, Copy)]
+struct Held {
+    changes: u32,
+    ctime: Time,
+    mtime: Option<Time>,
+}
+
 #[derive(Debug, Default)]
-pub(super) struct ChangeTimes(Mutex<HashMap<FileId, Kept>>);
+struct Records {
+    /// Each with the value of `count` when it was made.
+    kept: HashMap<FileId, (Kept, u64)>,
+    count: u64,
+    /// The value of `count` when `kept` was last emptied.
+    emptied_at: u64,
+    held: HashMap<FileId, Held>,
+}
+
+impl Records {
+    fn shown(&self, file: FileId, on_disk: Time) -> Time {
+        let kept = self.kept.get(&file).filter(|(kept, _)| kept.on_disk == on_disk);
+        self.held.get(&file).map(|held| held.ctime).or(kept.map(|(kept, _)| kept.shown)).unwrap_or(on_disk)
+    }
+
+    fn keep(&mut self, file: FileId, kept: Kept) {
+        self.count += 1;
+        if self.kept.len() >= KEPT_MAX {
+            self.kept.clear();
+            self.emptied_at = self.count;
+        }
+        self.kept.insert(file, (kept, self.count));
+    }
+
+    /// Whether a change of the file may have ended since `mark`.
+    fn has_changed(&self, file: FileId, Mark(mark): Mark) -> bool {
+        self.kept.get(&file).map_or(self.emptied_at, |(_, at)| *at) > mark
+    }
+}
+
+/// A moment before a file's times are read from the file system.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Mark(u64);
+
+#[derive(Debug, Default)]
+pub(super) struct ChangeTimes(Mutex<Records>);
 
 impl ChangeTimes {
     /// Applies a change that users made at an earlier time. The change time that they see advances to `at`, and
@@ -40,9 +87,9 @@ impl ChangeTimes {
         self.unseen(file, fd, change)?;
         let on_disk = change_time(fd)?;
         let times = &mut *self.0.lock();
-        let shown = shown(times, file, on_disk);
+        let shown = times.shown(file, on_disk);
         if (shown.s, shown.ns) < (at.s, at.ns) {
-            keep(times, file, Kept { on_disk, shown: at });
+            times.keep(file, Kept { on_disk, shown: at });
         }
         Ok(())
     }
@@ -54,28 +101,61 @@ impl ChangeTimes {
         fd: &OwnedFd,
         change: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
-        let shown = self.shown_change_time(file, change_time(fd)?);
-        let done = change();
+        self.hold(file, fd, None, change)
+    }
+
+    /// As [`ChangeTimes::unseen`], for a change that moves the modification time too. That is put back, also after an error.
+    pub(super) fn keeping_mtime(
+        &self,
+        file: FileId,
+        fd: &OwnedFd,
+        change: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        let times = keep_mtime(fd)?;
+        let Timespec { tv_sec, tv_nsec } = times.last_modification;
+        let mtime = Time { s: tv_sec, ns: u32::try_from(tv_nsec).unwrap_or(0) };
+        self.hold(file, fd, Some(mtime), || change().and(rustix::fs::futimens(fd, &times)))
+    }
+
+    fn hold<T>(
+        &self,
+        file: FileId,
+        fd: &OwnedFd,
+        mtime: Option<Time>,
+        change: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
         let on_disk = change_time(fd)?;
-        keep(&mut self.0.lock(), file, Kept { on_disk, shown });
+        let shown = {
+            let records = &mut *self.0.lock();
+            let ctime = records.shown(file, on_disk);
+            let held = records.held.entry(file).or_insert(Held { changes: 0, ctime, mtime });
+            (held.changes, held.mtime) = (held.changes + 1, held.mtime.or(mtime));
+            ctime
+        };
+        let done = change();
+        let on_disk = change_time(fd);
+        let records = &mut *self.0.lock();
+        if let Entry::Occupied(mut held) = records.held.entry(file) {
+            held.get_mut().changes -= 1;
+            if held.get().changes == 0 {
+                held.remove();
+            }
+        }
+        records.keep(file, Kept { on_disk: on_disk?, shown });
         done
     }
 
-    /// The change time for users, given what the file system has.
-    pub(super) fn shown_change_time(&self, file: FileId, on_disk: Time) -> Time {
-        shown(&self.0.lock(), file, on_disk)
+    pub(super) fn mark(&self) -> Mark {
+        Mark(self.0.lock().count)
     }
-}
 
-fn shown(times: &HashMap<FileId, Kept>, file: FileId, on_disk: Time) -> Time {
-    times.get(&file).filter(|kept| kept.on_disk == on_disk).map_or(on_disk, |kept| kept.shown)
-}
-
-fn keep(times: &mut HashMap<FileId, Kept>, file: FileId, kept: Kept) {
-    if times.len() >= KEPT_MAX {
-        times.clear();
+    /// Puts the times for users into attributes that were read after `mark`. Returns false if they must be read again.
+    pub(super) fn show(&self, file: FileId, attr: &mut Attr, mark: Mark) -> bool {
+        let records = self.0.lock();
+        attr.ctime = attr.ctime.map(|on_disk| records.shown(file, on_disk));
+        attr.mtime = records.held.get(&file).and_then(|held| held.mtime).or(attr.mtime);
+        !records.has_changed(file, mark)
     }
-    times.insert(file, kept);
 }
 
 impl BackingFs {
@@ -88,16 +168,17 @@ impl BackingFs {
         self.change_times.backdated(file, &fd, Some(at), || {
             self.setattr(file, &SetAttr { mtime: Some(at), ..SetAttr::default() }).map(drop)
         })?;
-        self.has_new_times.store(true, Ordering::Release);
+        self.new_times.lock().note(file);
         Ok(())
     }
 
-    /// Commits the journal if it has new times of writes. Their data is on the LUN already.
+    /// Call this once per second. Commits the journal if the times of writes need it; their data is on the LUN already.
     ///
     /// # Errors
     /// As fsync.
     pub fn commit_times(&self) -> Result<()> {
-        if self.has_new_times.swap(false, Ordering::AcqRel) { self.commit() } else { Ok(()) }
+        let is_due = self.new_times.lock().tick();
+        if is_due { self.commit() } else { Ok(()) }
     }
 }
 

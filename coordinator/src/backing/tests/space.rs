@@ -142,6 +142,29 @@ fn making_space_keeps_the_modification_time() {
     });
 }
 
+#[test]
+fn times_stay_while_space_is_made_and_settled() {
+    on_each_fs(|rig| {
+        let fs = rig.fs();
+        let file = rig.file(b"f");
+        fs.setattr(file, &SetAttr { mtime: Some(Time { s: 7, ns: 0 }), ..SetAttr::default() }).unwrap();
+        let before = fs.attr(file).unwrap();
+        std::thread::scope(|scope| {
+            let changes = scope.spawn(|| {
+                for _ in 0..30 {
+                    fs.sizes().set_logical_size(file, 0).unwrap();
+                    fs.space().make_written(file, ByteRange::new(0, MIB)).unwrap();
+                    fs.sizes().settle_size(file, 0).unwrap();
+                }
+            });
+            while !changes.is_finished() {
+                let attr = fs.attr(file).unwrap();
+                assert_eq!((attr.mtime, attr.ctime), (before.mtime, before.ctime));
+            }
+        });
+    });
+}
+
 fn free_bytes(rig: &Rig) -> u64 {
     let stat = rig.fs().statfs().unwrap();
     stat.bfree * u64::from(stat.frsize)
