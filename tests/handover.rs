@@ -146,6 +146,21 @@ fn programs_outlive_a_csvfs_that_is_replaced() -> anyhow::Result<()> {
     run(&format!("csvctl volume renew {VOLUME}"), 10)
 }
 
+/// Renewals that follow each other closely are no crash loop, and a request waits for the next csvfs.
+#[test]
+fn files_and_requests_outlive_renewals_in_a_row() -> anyhow::Result<()> {
+    let lab = Lab::up("renewals")?;
+    let script = format!(
+        "set -e; cd {MOUNT}; exec 3>>open; echo >file
+        for i in $(seq 12); do csvctl volume renew; echo $i >&3; done & renewals=$!
+        while kill -0 $renewals 2>/dev/null; do csvctl volume map {MOUNT}/file >/dev/null; done
+        wait $renewals; wc -l <open"
+    );
+    let lines = lab.sh("n1", &script)?;
+    ensure!(lines.lines().last() == Some("12"), "{lines}");
+    lab.finish()
+}
+
 /// A program on n1 keeps a synced file open during `fault`, and must not be told of a loss. n2 is the coordinator.
 fn check_no_false_loss(lab: &Lab, fault: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
     lab.wait_mode("n1", "direct")?;

@@ -28,7 +28,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fs, thread};
 
 /// Connections at one time.
@@ -40,6 +40,8 @@ const STATE_LIMIT: Duration = Duration::from_secs(10);
 
 /// Time for a volume request besides what csvfs may take for it.
 const PASS_LIMIT: Duration = Duration::from_secs(65);
+/// A request waits this long for a csvfs that is being replaced.
+const RESTART_LIMIT: Duration = Duration::from_secs(2);
 /// How long csvfs waits for a node to be fenced.
 const FENCE_LIMIT: Duration = Duration::from_secs(9);
 
@@ -238,7 +240,19 @@ impl Server {
         } else {
             PASS_LIMIT
         };
-        agent.volume.ask(request, limit).map_err(|e| anyhow!(self.explain(&agent.volume, &e)))
+        let (began, is_of_user) = (
+            Instant::now(),
+            matches!(request, Request::Snapshot { .. } | Request::Map { .. } | Request::Trim { .. }),
+        );
+        loop {
+            match agent.volume.ask(request, limit) {
+                // Nothing was sent, and the next csvfs may be about to listen.
+                Err(ClientError::Connect { .. }) if is_of_user && began.elapsed() < RESTART_LIMIT => {
+                    thread::sleep(RESTART_LIMIT / 100)
+                }
+                answer => return answer.map_err(|e| anyhow!(self.explain(&agent.volume, &e))),
+            }
+        }
     }
 
     fn explain(&self, volume: &Volume, error: &ClientError) -> String {

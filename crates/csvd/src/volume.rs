@@ -296,7 +296,9 @@ impl Volume {
             backoff = if started.elapsed() >= HEALTHY_AFTER { Duration::ZERO } else { backoff };
             let next = match lock(&self.status).order {
                 Order::Run => {
-                    if self.connection.left(started.elapsed()) {
+                    // A renewal says nothing about a request that kills csvfs, however soon it follows the last one.
+                    let lived = if self.has_successor() { Duration::MAX } else { started.elapsed() };
+                    if self.connection.left(lived) {
                         let text = format!(
                             "no other csvfs of {} can take over the open files; applications lose access to them",
                             self.name
