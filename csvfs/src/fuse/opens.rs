@@ -24,6 +24,9 @@ use rustix::io::Errno;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+/// A direct writer's layout of this many extents outlives its close. The next open would need tens of milliseconds to fetch it.
+const KEPT_EXTENTS_MIN: usize = 4096;
+
 const O_TRUNC: u32 = libc::O_TRUNC.cast_unsigned();
 
 impl Meta {
@@ -237,7 +240,9 @@ impl Meta {
                 && inode.pages.lock().handles().writers == 0;
             let mut io = inode.io.lock();
             io.losses.closed(handle);
-            io.is_finished |= was_last_writer;
+            let is_image = open.flags.cast_signed() & libc::O_DIRECT != 0
+                && io.cache.extents().count() >= KEPT_EXTENTS_MIN;
+            io.is_finished |= was_last_writer && !is_image;
             drop(io);
             self.client.layouts.closed(&inode);
             if !inode.mapped.lock().is_empty() && !self.client.files.is_open_here(&inode) {
