@@ -240,18 +240,22 @@ impl Server {
         } else {
             PASS_LIMIT
         };
-        let (began, is_of_user) = (
-            Instant::now(),
-            matches!(request, Request::Snapshot { .. } | Request::Map { .. } | Request::Trim { .. }),
-        );
+        let is_of_user =
+            matches!(request, Request::Snapshot { .. } | Request::Map { .. } | Request::Trim { .. });
+        let began = Instant::now();
         loop {
-            match agent.volume.ask(request, limit) {
-                // Nothing was sent, and the next csvfs may be about to listen.
-                Err(ClientError::Connect { .. }) if is_of_user && began.elapsed() < RESTART_LIMIT => {
-                    thread::sleep(RESTART_LIMIT / 100)
+            let may_wait = is_of_user && began.elapsed() < RESTART_LIMIT;
+            // The present csvfs is about to exit, which would leave the outcome unknown.
+            if !(may_wait && agent.volume.has_successor()) {
+                match agent.volume.ask(request, limit) {
+                    // Nothing was sent, and the next csvfs may be about to listen.
+                    Err(ClientError::Connect { .. }) if may_wait => {}
+                    Err(ClientError::Unknown { .. })
+                        if may_wait && matches!(request, Request::Map { .. }) => {}
+                    answer => return answer.map_err(|e| anyhow!(self.explain(&agent.volume, &e))),
                 }
-                answer => return answer.map_err(|e| anyhow!(self.explain(&agent.volume, &e))),
             }
+            thread::sleep(RESTART_LIMIT / 100);
         }
     }
 
