@@ -402,7 +402,7 @@ impl Meta {
             self.reply_attr(Caller { handle, ..caller(header, 0) }, &inode, &attr, keep);
             return Ok(());
         }
-        if self.hold_back(*header, &inode) {
+        if self.hold_back(*header, body, &inode) {
             return Ok(());
         }
         // df(1), and what watches storage, look at the root before they ask for the space. They learn it while nobody coordinates.
@@ -414,12 +414,12 @@ impl Meta {
         }
         let asked = self.client.meta.ask();
         let op = Attributes::getattr_op(&inode);
-        let (meta, header) = (self.clone(), *header);
+        let (meta, header, body) = (self.clone(), *header, body.to_vec());
         let done = move |outcome: Result<proto::Reply, Errno>| {
             let attr = outcome.and_then(|reply| meta.client.attrs.got_attr(&inode, asked, &reply));
             // News is not granted. If it were taken back on its way, the kernel would discard it and go on with what it had before.
             match attr {
-                Ok(_) if meta.hold_back(header, &inode) => {}
+                Ok(_) if meta.hold_back(header, &body, &inode) => {}
                 Ok(attr) => meta.reply_attr(Caller { handle, ..caller(&header, 0) }, &inode, &attr, NOT_KEPT),
                 Err(errno) => meta.device.error(header.unique, errno),
             }
@@ -439,13 +439,14 @@ impl Meta {
     }
 
     /// Takes a GETATTR again later if it is about a directory in which the kernel may have wrong names: it asks this before it
-    /// uses one. Nothing tells when a name has run out, so this sleeps.
-    fn hold_back(&self, header: InHeader, inode: &Inode) -> bool {
+    /// uses one. Nothing tells when a name has run out, so this sleeps. After a restart it applies to files too, and `body` has
+    /// the handle that sends a reader through the gate.
+    fn hold_back(&self, header: InHeader, body: &[u8], inode: &Inode) -> bool {
         let Some(left) = self.client.meta.stale_for(inode.file) else { return false };
-        let meta = self.clone();
+        let (meta, body) = (self.clone(), body.to_vec());
         self.pool.run(move || {
             std::thread::sleep(left.min(KEPT_MAX));
-            meta.take(&header, &[]);
+            meta.take(&header, &body);
         });
         true
     }
