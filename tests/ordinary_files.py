@@ -139,6 +139,30 @@ def publish_or_read(board, node):
     return stale
 
 
+def read_across_restarts(signals):
+    """Reads a file after each of six overwrites. Every second one follows a restart of csvfs."""
+    # A new csvfs also drops the pages of open files in the background. Large cached files keep that busy.
+    for number in range(12):
+        with open(f"large{number}", "wb") as large:
+            large.truncate(128 << 20)
+    time.sleep(1)
+    others = [os.open(f"large{number}", os.O_RDONLY) for number in range(12)]
+    file, found = os.open("file", os.O_RDONLY), b""
+    for version in range(1, 7):
+        if version % 2 == 0:
+            for other in others:
+                for offset in range(0, 128 << 20, 1 << 20):
+                    os.pread(other, 1 << 20, offset)
+            os.pread(file, 1, 0)
+            with open("/run/csv/Volume1.pid") as pid:
+                os.kill(int(pid.read()), 9)
+        open(f"{signals}/write{version}", "w").close()
+        while not os.path.exists(f"{signals}/written{version}"):
+            time.sleep(0.005)
+        found += os.pread(file, 1, 0)
+    return found.decode()
+
+
 def scan_or_publish(board, node):
     """n3 rewrites a file. The others scan it through read-write handles, and count the reads that miss a finished write."""
     finished, stale = shared_words(board), 0

@@ -295,3 +295,26 @@ fn close_reports_that_gathered_appends_did_not_fit() -> Result<()> {
     ensure!(said == "close: ENOSPC", "the writer saw {said:?}");
     lab.finish()
 }
+
+/// For a moment after its start, csvfs delays questions for attributes. A reader's must still pass the gate.
+#[test]
+fn a_read_just_after_a_restart_is_not_stale() -> Result<()> {
+    let lab = lab("resent")?;
+    let signals = lab.dir().display().to_string();
+    sh(&lab, "n3", "yes 0 | head -c 1M >file; touch -d @0 file")?;
+    let writer = format!(
+        "for i in 1 2 3 4 5 6; do
+            until [ -e {signals}/write$i ]; do sleep 0.01; done
+            [ $i != 1 ] || exec 3<>file
+            yes $i | dd of=file bs=256k count=1 iflag=fullblock conv=notrunc status=none
+            touch -d @0 file; touch {signals}/written$i
+        done"
+    );
+    let found = std::thread::scope(|scope| {
+        let writer = scope.spawn(|| sh(&lab, "n3", &writer));
+        let found = call(&lab, "n1", &format!("read_across_restarts {signals}"));
+        writer.join().expect("no panic").and(found)
+    })?;
+    ensure!(found == "123456", "the reads gave {found}");
+    lab.finish()
+}
