@@ -117,7 +117,7 @@ fn draw(title: &str, what: &str, bars: &[Bar], html: &mut String) {
 fn table(outcome: &Outcome, html: &mut String) {
     html.push_str(
         "<h2>All figures</h2><table><tr><th>job</th><th>mode</th><th>node</th><th>IOPS</th><th>min</th><th>max</th>\
-         <th>MiB/s</th><th>p50 &micro;s</th><th>p99 &micro;s</th><th>/ raw</th><th>/ coordinator</th><th>/ SMB library</th><th>/ control port</th><th>CPU &micro;s/IO</th></tr>",
+         <th>MiB/s</th><th>p50 &micro;s</th><th>p99 &micro;s</th><th>/ raw</th><th>/ coordinator</th><th>/ SMB</th><th>/ control port</th><th>CPU &micro;s/IO</th></tr>",
     );
     for row in &outcome.rows {
         let bw = row.bw_bytes_per_s.map_or("-".into(), |bw| format!("{:.1}", bw / 1_048_576.0));
@@ -135,7 +135,7 @@ fn table(outcome: &Outcome, html: &mut String) {
             row.p99_us,
             number(row.ratio_to_raw),
             number(row.ratio_to_coordinator),
-            number(row.ratio_to_smb_library),
+            number(row.ratio_to_smb),
             number(row.ratio_to_control_port),
             row.cpu_us_per_io,
         );
@@ -158,6 +158,8 @@ fn colour(mode: ModeName) -> &'static str {
         ModeName::Direct => "#2e86c1",
         ModeName::BlockRedirected => "#e08e2b",
         ModeName::FsRedirected => "#c0504d",
+        ModeName::BlockBySmb => "#edc08a",
+        ModeName::FsBySmb => "#dc9f9d",
         ModeName::SmbLibrary => "#bfa36b",
         ModeName::ControlBySmb => "#4f9d8b",
         ModeName::Glusterfs => "#444444",

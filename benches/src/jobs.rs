@@ -17,6 +17,10 @@ pub(crate) enum ModeName {
     BlockRedirected,
     /// Through the volume on the direct node while it is redirected on request.
     FsRedirected,
+    /// As block-redirected, over SMB.
+    BlockBySmb,
+    /// As fs-redirected, over SMB.
+    FsBySmb,
     /// libsmbclient alone, in a loop, against the same smbd.
     SmbLibrary,
     /// Metadata through the volume on the direct node while the control protocol goes by SMB.
@@ -152,6 +156,7 @@ impl Job {
         match mode {
             ModeName::Coordinator | ModeName::Direct | ModeName::Glusterfs => true,
             ModeName::LocalXfs => self.is_on_image(),
+            ModeName::BlockBySmb | ModeName::FsBySmb => self.shape().is_some(),
             ModeName::Raw
             | ModeName::BlockRedirected
             | ModeName::FsRedirected

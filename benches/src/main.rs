@@ -128,6 +128,8 @@ impl Plan {
             ModeName::Direct,
             ModeName::BlockRedirected,
             ModeName::FsRedirected,
+            ModeName::BlockBySmb,
+            ModeName::FsBySmb,
             ModeName::SmbLibrary,
             ModeName::ControlBySmb,
         ];

@@ -35,8 +35,8 @@ pub(crate) struct Row {
     pub(crate) ratio_to_raw: Option<f64>,
     /// The same, by the coordinator's rate.
     pub(crate) ratio_to_coordinator: Option<f64>,
-    /// Only for the redirected modes: the same, by the rate of libsmbclient alone on the same share.
-    pub(crate) ratio_to_smb_library: Option<f64>,
+    /// Only for the redirected modes: the same, by their rate over SMB, or there by that of libsmbclient alone.
+    pub(crate) ratio_to_smb: Option<f64>,
     /// Only for metadata while the control protocol goes by SMB: the same, by the rate when it goes by its
     /// port.
     pub(crate) ratio_to_control_port: Option<f64>,
@@ -127,11 +127,14 @@ fn row(measured: &[Measured], job: Job, mode: ModeName, rounds: u32) -> Option<R
         p99_us: field(|m| m.sample.p99_us)?,
         ratio_to_raw: ratio(measured, &own, ModeName::Raw),
         ratio_to_coordinator: ratio(measured, &own, ModeName::Coordinator),
-        ratio_to_smb_library: if matches!(mode, ModeName::BlockRedirected | ModeName::FsRedirected) {
-            ratio(measured, &own, ModeName::SmbLibrary)
-        } else {
-            None
-        },
+        ratio_to_smb: [
+            (ModeName::BlockRedirected, ModeName::BlockBySmb),
+            (ModeName::FsRedirected, ModeName::FsBySmb),
+            (ModeName::BlockBySmb, ModeName::SmbLibrary),
+            (ModeName::FsBySmb, ModeName::SmbLibrary),
+        ]
+        .into_iter()
+        .find_map(|(of, base)| ratio(measured, &own, base).filter(|_| of == mode)),
         ratio_to_control_port: ratio(measured, &own, ModeName::Direct)
             .filter(|_| mode == ModeName::ControlBySmb),
         time_to_local_xfs: ratio(measured, &own, ModeName::LocalXfs)
@@ -226,7 +229,7 @@ pub(crate) fn table(outcome: &Outcome) -> String {
             row.p99_us,
             number(row.ratio_to_raw),
             number(row.ratio_to_coordinator),
-            number(row.ratio_to_smb_library),
+            number(row.ratio_to_smb),
             number(row.ratio_to_control_port),
             row.cpu_us_per_io,
             row.mark()
@@ -289,7 +292,7 @@ pub(crate) mod tests {
             measured(Job::RandreadQd1, ModeName::Raw, 2, 1000.0),
             measured(Job::RandreadQd1, ModeName::Direct, 2, 990.0),
             measured(Job::RandreadQd1, ModeName::BlockRedirected, 2, 300.0),
-            measured(Job::RandreadQd1, ModeName::SmbLibrary, 2, 400.0),
+            measured(Job::RandreadQd1, ModeName::BlockBySmb, 2, 400.0),
         ];
         let facts = Facts {
             kernel: "6.18".into(),
@@ -312,9 +315,9 @@ pub(crate) mod tests {
         assert!((direct.ratio_to_raw.unwrap() - 0.91).abs() < 1e-9, "{direct:?}");
         assert!((direct.iops - 900.0).abs() < 1e-9);
         assert!((direct.iops_min - 91.0).abs() < 1e-9);
-        assert_eq!((direct.ratio_to_coordinator, direct.ratio_to_smb_library), (None, None));
-        assert!((rows[2].ratio_to_smb_library.unwrap() - 0.75).abs() < 1e-9, "{:?}", rows[2]);
-        assert_eq!(rows[3].ratio_to_smb_library, None, "the reference has no ratio to itself");
+        assert_eq!((direct.ratio_to_coordinator, direct.ratio_to_smb), (None, None));
+        assert!((rows[2].ratio_to_smb.unwrap() - 0.75).abs() < 1e-9, "{:?}", rows[2]);
+        assert_eq!(rows[3].ratio_to_smb, None, "the reference has no ratio to itself");
         assert!((rows[5].ratio_to_control_port.unwrap() - 0.4).abs() < 1e-9, "{:?}", rows[5]);
         assert_eq!(rows[4].ratio_to_control_port, None);
     }

@@ -133,6 +133,8 @@ impl Stage<'_> {
                 | ModeName::Coordinator
                 | ModeName::Direct
                 | ModeName::BlockRedirected
+                | ModeName::BlockBySmb
+                | ModeName::FsBySmb
                 | ModeName::Glusterfs
                 | ModeName::FsRedirected => self.fio(job, *mode, node).map(Some),
             };
@@ -166,28 +168,22 @@ impl Stage<'_> {
         node: &str,
         run: impl FnOnce() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let (result, off) = match mode {
-            ModeName::FsRedirected => {
-                self.lab.redirect(node, true)?;
-                (run(), self.lab.redirect(node, false))
+        let is_redirected = matches!(mode, ModeName::FsRedirected | ModeName::FsBySmb);
+        let uses_smb = matches!(mode, ModeName::ControlBySmb | ModeName::BlockBySmb | ModeName::FsBySmb);
+        let switch = |on: bool| {
+            if is_redirected {
+                self.lab.redirect(node, on)?;
             }
-            ModeName::ControlBySmb => {
-                let result = self.lab.control(node, ControlWay::Smb).and_then(|()| run());
-                let back = self.lab.control(node, ControlWay::Port);
-                (result, back.and_then(|()| self.lab.control_auto(node)))
+            match (uses_smb, on) {
+                (false, _) => Ok(()),
+                (true, true) => self.lab.control(node, ControlWay::Smb),
+                (true, false) => {
+                    self.lab.control(node, ControlWay::Port).and_then(|()| self.lab.control_auto(node))
+                }
             }
-            ModeName::Raw
-            | ModeName::Coordinator
-            | ModeName::Direct
-            | ModeName::BlockRedirected
-            | ModeName::Glusterfs
-            | ModeName::Local
-            | ModeName::LocalXfs
-            | ModeName::SmbLibrary => return run(),
         };
-        let value = result?;
-        off?;
-        Ok(value)
+        let (result, off) = (switch(true).and_then(|()| run()), switch(false));
+        result.and_then(|value| off.map(|()| value))
     }
 
     fn fio(&self, job: Job, mode: ModeName, node: &str) -> anyhow::Result<(Sample, f64)> {
@@ -210,6 +206,10 @@ impl Stage<'_> {
         };
         let mut argv = fio::argv(shape, &target, extent);
         argv.extend((job == Job::AllocSynced).then(|| "--end_fsync=1".to_owned()));
+        if matches!(mode, ModeName::BlockBySmb | ModeName::FsBySmb) && !alloc {
+            // SMB workers start on demand.
+            self.lab.exec(node, &fio::argv(shape, &target, Extent::Seconds(1)))?;
+        }
         if alloc && self.plan.rests {
             self.lab.await_rest()?;
         }
@@ -373,8 +373,10 @@ fn ways(lab: &BenchLab, plan: &Plan, smb_reference: bool) -> Vec<(ModeName, Stri
         ModeName::Raw => None,
         ModeName::Glusterfs | ModeName::Local | ModeName::LocalXfs => Some(lab::OUTSIDE.to_owned()),
         ModeName::Coordinator => Some(lab.coordinator.clone()),
-        ModeName::Direct | ModeName::FsRedirected | ModeName::ControlBySmb => lab.direct.clone(),
-        ModeName::BlockRedirected => lab.block_redirected.clone(),
+        ModeName::Direct | ModeName::FsRedirected | ModeName::FsBySmb | ModeName::ControlBySmb => {
+            lab.direct.clone()
+        }
+        ModeName::BlockRedirected | ModeName::BlockBySmb => lab.block_redirected.clone(),
         ModeName::SmbLibrary => lab.direct.clone().filter(|_| smb_reference),
     };
     let mut ways = Vec::new();

@@ -53,4 +53,4 @@ pub use options::{Confirm, EventSink, Fence, Limits, Options, Order, Outbox, Ref
 pub use request::rules::changed;
 pub use runtime::panics;
 pub use server::{Coordinator, HandedOver, StartError};
-pub use state::{BlockGuard, GrantedBytes, SmbGuard, SmbRight};
+pub use state::{BlockGuard, GrantedBytes, RedirectGuard, RedirectRight};

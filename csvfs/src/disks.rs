@@ -214,7 +214,7 @@ impl Keeper {
     fn may_begin(&self) -> Result<(), Obstacle> {
         self.may_go_on()?;
         // A write that went through csvfs and was repeated must not land over one of the kernel's (decision 024).
-        if self.client.smb.has_unknown_outcomes() { Err(Obstacle::CancelledCalls) } else { Ok(()) }
+        if self.client.redirector.has_unknown_outcomes() { Err(Obstacle::CancelledCalls) } else { Ok(()) }
     }
 
     /// Keeps a direct table in force for as long as it may be, and returns why not longer.

@@ -13,6 +13,7 @@ mod in_order;
 mod link;
 mod panics;
 mod programs;
+mod redirected;
 mod restart_file;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! The control protocol on the network: a gRPC server with mutual TLS in front of the coordinator. Its
 //! connections come by the control port, or by SMB when that is blocked ([`Doors`]); from the TLS handshake
-//! on they are alike.
+//! on they are alike. The port also accepts data connections, which leave this module after the handshake.
 //!
 //! Who is at the other end is known by the key that it has proved to have: it must be a node's, and Hello must then
 //! name that node. A message that is too large, or a stream that does not begin with Hello, ends the stream; the
@@ -28,12 +28,13 @@ use csv_proto::volume_server::{Volume, VolumeServer};
 use csv_proto::{ClientMessage, Hello, MESSAGE_BYTES_MAX, ServerMessage, client_message};
 use csv_types::NodeId;
 use rustix::io::Errno;
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::io::DuplexStream;
 use tokio::sync::{Notify, mpsc, watch};
+use tokio_rustls::rustls::Connection;
 use tokio_stream::StreamExt;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -65,11 +66,18 @@ pub enum ServeError {
 }
 
 /// Where connections come from.
-#[derive(Debug)]
 pub struct Doors {
     pub port: TcpListener,
     /// Connections whose bytes came by SMB.
     pub smb: mpsc::Receiver<DuplexStream>,
+    /// Takes a node's data connection, whose socket is non-blocking. It must not block.
+    pub data: Arc<dyn Fn(TcpStream, Connection) + Send + Sync>,
+}
+
+impl std::fmt::Debug for Doors {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Doors").field("port", &self.port).finish_non_exhaustive()
+    }
 }
 
 /// Serves the coordinator's sessions until `shutdown` becomes true. `secrets_dir`: see [`csv_net::write_secrets`].

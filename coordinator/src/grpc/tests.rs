@@ -52,7 +52,7 @@ fn served(rig: &Rig) -> Served {
     let place = Place::default();
     place.set(rig.co());
     let (smb, carried) = mpsc::channel(1);
-    let doors = Doors { port: listener, smb: carried };
+    let doors = Doors { port: listener, smb: carried, data: Arc::new(|_, _| ()) };
     let (secrets_dir, served) = (dir.path().to_owned(), place.clone());
     runtime.spawn(async move { serve(served, doors, &secrets_dir, stopped).await.unwrap() });
     Served { addr, smb, nodes, runtime, stop, place, _dir: dir }

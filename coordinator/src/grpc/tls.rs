@@ -4,6 +4,7 @@
 
 use super::{Carrier, Doors, Place, ServeError};
 use csv_net::{Secrets, peer_in};
+use csv_proto::DATA_PROTOCOL;
 use csv_proto::callers::Places;
 use csv_types::NodeId;
 use std::path::Path;
@@ -27,8 +28,10 @@ pub(super) fn accept(
     doors: Doors,
     secrets_dir: Arc<Path>,
 ) -> Result<ReceiverStream<std::io::Result<TlsStream<Carrier>>>, ServeError> {
-    let acceptor = TlsAcceptor::from(Secrets::load(&secrets_dir)?.server());
-    let Doors { port, mut smb } = doors;
+    let mut config = Arc::unwrap_or_clone(Secrets::load(&secrets_dir)?.server());
+    config.alpn_protocols.push(DATA_PROTOCOL.to_vec());
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let Doors { port, mut smb, data } = doors;
     port.set_nonblocking(true).map_err(ServeError::Socket)?;
     let port = tokio::net::TcpListener::from_std(port).map_err(ServeError::Socket)?;
     let (connections, incoming) = mpsc::channel(QUEUE_MAX);
@@ -49,7 +52,7 @@ pub(super) fn accept(
                     continue;
                 }
             };
-            let (acceptor, connections) = (acceptor.clone(), connections.clone());
+            let (acceptor, connections, data) = (acceptor.clone(), connections.clone(), data.clone());
             let (place, secrets_dir) = (place.clone(), secrets_dir.clone());
             let who = from.map_or_else(|| "a node over SMB".to_owned(), |from| from.ip().to_string());
             let taken = from.and_then(|from| Places::enter(&places, from, |addr| place.is_node(addr)));
@@ -77,6 +80,13 @@ pub(super) fn accept(
                     }
                 };
                 match node_of(stream.get_ref().1.peer_certificates(), &secrets_dir) {
+                    Ok(_node) if stream.get_ref().1.alpn_protocol() == Some(DATA_PROTOCOL) => {
+                        if let (Carrier::Tcp(socket), tls) = stream.into_inner()
+                            && let Ok(socket) = socket.into_std()
+                        {
+                            data(socket, tls.into());
+                        }
+                    }
                     // The server may be ending.
                     Ok(_node) => drop(connections.send(Ok(stream)).await),
                     Err(why) => place.refused(&who, &format!("{why}; {who} was refused")),

@@ -61,7 +61,7 @@ pub(crate) fn rules(op: &Op) -> Rules {
         | Op::Syncfs(_)
         | Op::ListStates(_)
         | Op::MapFile(_)
-        | Op::SmbRight(_) => again(When::Always),
+        | Op::RedirectRight(_) => again(When::Always),
         Op::LayoutCommit(op) if op.size.is_some() => {
             Rules { changes: files(&[op.file]), ..again(When::Always) }
         }
@@ -159,7 +159,7 @@ pub(crate) fn is_idempotent(op: &Op) -> bool {
         | Op::AdminOrder(_)
         | Op::ListStates(_)
         | Op::MapFile(_)
-        | Op::SmbRight(_)
+        | Op::RedirectRight(_)
         | Op::Trim(_) => true,
     }
 }

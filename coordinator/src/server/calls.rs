@@ -219,10 +219,10 @@ fn in_order(core: &mut Core, at: CallRef, op: &call::Op) -> bool {
         // In order with returns; the call only writes it down.
         core.layouts.note_commit(at.node, file, commit.size, commit.seen_seq, commit.mtime);
     }
-    if let call::Op::SmbRight(right) = op {
+    if let call::Op::RedirectRight(right) = op {
         // Before the layouts that come back behind it are granted to others.
         if let Some(session) = core.sessions.get_mut(at.node) {
-            session.smb_right = session.smb_right.max(right.number);
+            session.redirect_right = session.redirect_right.max(right.number);
         }
     }
     if reclaims(op) {

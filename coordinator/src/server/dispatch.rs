@@ -91,7 +91,7 @@ impl Coordinator {
             Op::Syncfs(_) => Ok(self.fs.syncfs().map(|()| Done::nothing())?),
             Op::ListStates(_) => Ok(reply::Body::States(StateList { state_json: self.states() }).into()),
             Op::MapFile(op) => self.map_file(&op),
-            Op::SmbRight(_) => self.smb_right(call).await,
+            Op::RedirectRight(_) => self.redirect_right(call).await,
             Op::Snapshot(op) => crate::snapshots::serve(&self.snapshots, call, op).await,
             Op::Trim(op) => {
                 let trimmed = self.fs.space().trim(ByteRange::at(op.offset, op.len), op.min_len)?;
@@ -106,10 +106,10 @@ impl Coordinator {
     }
 
     /// Waits until the node's I/O under its earlier rights has ended.
-    async fn smb_right(&self, call: &Call) -> Result<Done, Fail> {
+    async fn redirect_right(&self, call: &Call) -> Result<Done, Fail> {
         let older = {
             let core = &mut *self.state.lock();
-            let number = core.sessions.of_call(call.at).ok_or(Errno::STALE)?.smb_right;
+            let number = core.sessions.of_call(call.at).ok_or(Errno::STALE)?.redirect_right;
             core.redirect.wait_for_older(Right { node: call.at.node, session: call.at.session, number })
         };
         if let Some(older) = older {

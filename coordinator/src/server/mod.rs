@@ -20,7 +20,7 @@ use crate::options::{Options, Order};
 use crate::request::Uncommitted;
 use crate::server::roster::Roster;
 use crate::snapshots::Snapshots;
-use crate::state::{BlockGuard, SmbGuard, SmbRight, State};
+use crate::state::{BlockGuard, RedirectGuard, RedirectRight, State};
 use csv_proto::LogPosition;
 use csv_types::{ByteRange, FileId};
 use parking_lot::Mutex;
@@ -95,18 +95,18 @@ impl Coordinator {
         self.state.lock().order(order);
     }
 
-    /// True if I/O over SMB may use this right.
+    /// True if redirected I/O may use this right.
     #[must_use]
-    pub fn smb_valid(&self, right: &SmbRight) -> bool {
-        SmbGuard::is_valid(&self.state, right)
+    pub fn is_right_valid(&self, right: &RedirectRight) -> bool {
+        RedirectGuard::is_valid(&self.state, right)
     }
 
     /// Begins an I/O on a file, for the node with this right.
     ///
     /// # Errors
     /// EACCES if the right is not valid.
-    pub fn smb_begin(&self, right: &SmbRight) -> Result<SmbGuard, Errno> {
-        SmbGuard::begin(&self.state, right)
+    pub fn redirect_begin(&self, right: &RedirectRight) -> Result<RedirectGuard, Errno> {
+        RedirectGuard::begin(&self.state, right)
     }
 
     /// Begins an I/O on bytes of the LUN, for the node with this right.
@@ -115,7 +115,7 @@ impl Coordinator {
     /// EACCES if the right is not valid, ESTALE if the bytes are not granted to its node, and EAGAIN during a handover.
     pub fn block_begin(
         &self,
-        right: &SmbRight,
+        right: &RedirectRight,
         lun_offset: u64,
         len: u64,
         write: bool,

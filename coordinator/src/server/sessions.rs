@@ -49,6 +49,7 @@ impl Coordinator {
             reclaims_rights: true,
             confirms_sizes: true,
             delegates: true,
+            serves_data: true,
             ..Welcome::default()
         };
         self.state.lock().connect(node, hello, outbox, volume)

@@ -57,8 +57,9 @@ impl Core {
         if let Some(session) = self.sessions.get_mut(node) {
             session.delegates = hello.delegates;
             // The first Welcome may have been lost, so a node that has not reclaimed must begin with that.
-            let (resumed, smb_token) = (session.has_reclaimed, session.token.clone().into());
-            let welcome = Welcome { resumed, smb_token, grace, order: Some(self.mode_order(node)), ..volume };
+            let (resumed, redirect_token) = (session.has_reclaimed, session.token.clone().into());
+            let welcome =
+                Welcome { resumed, redirect_token, grace, order: Some(self.mode_order(node)), ..volume };
             self.sessions.send(node, server_message::Body::Welcome(welcome));
         }
         let name = self.events.node_name(node);

@@ -30,7 +30,7 @@ pub(crate) use layouts::{Eof, Pending, Plan, access_of, wire_extent};
 pub(crate) use leases::{Change, Note, Subject};
 pub(crate) use liveness::FenceFor;
 pub(crate) use redirect::Right;
-pub use redirect::{BlockGuard, SmbGuard, SmbRight};
+pub use redirect::{BlockGuard, RedirectGuard, RedirectRight};
 pub(crate) use replies::moved;
 pub(crate) use sessions::{CallRef, Waits, session_key};
 

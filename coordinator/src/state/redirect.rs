@@ -1,6 +1,6 @@
-//! Admits the I/O that other nodes redirect to the coordinator over SMB.
+//! Admits the I/O that other nodes redirect to the coordinator, over a data connection or SMB.
 //!
-//! A worker's request can stay in a queue of the network or of smbd long after the worker was killed, and arrive after its
+//! A request can stay in a queue of the network or of smbd long after its sender has abandoned it, and arrive after its
 //! repetition and later writes. So a node that does not know the outcome of a write takes a new right before it repeats the write or
 //! reports an error. Each I/O names its right, an old right is refused, and the node gets its reply once the I/O under older rights
 //! has ended. The request for the right is ordered with the node's returns, so the old right is void before another node is granted
@@ -19,9 +19,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// A right as the names on the share carry it.
+/// A right as a request carries it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct SmbRight {
+pub struct RedirectRight {
     /// Secret of the session.
     pub token: Arc<str>,
     /// Grows with each renewal; 0 is the one that a session begins with.
@@ -106,37 +106,37 @@ impl RedirectGate {
 }
 
 /// The session and right that `right` names, if it is valid. Tokens are long and random, so the order of comparison reveals nothing.
-fn find<'a>(sessions: &'a SessionTable, right: &SmbRight) -> Result<(Right, &'a Session), Errno> {
+fn find<'a>(sessions: &'a SessionTable, right: &RedirectRight) -> Result<(Right, &'a Session), Errno> {
     let is_valid = |session: &Session| {
-        !session.is_revoked && *session.token == *right.token && session.smb_right == right.number
+        !session.is_revoked && *session.token == *right.token && session.redirect_right == right.number
     };
     let (node, session) = sessions.iter().find(|(_, session)| is_valid(session)).ok_or(Errno::ACCESS)?;
     Ok((Right { node, session: session.id, number: right.number }, session))
 }
 
-/// A running I/O over SMB. A new right of its node waits until this is dropped.
+/// A running redirected I/O. A new right of its node waits until this is dropped.
 #[derive(Debug)]
 #[must_use = "the I/O is only covered while this lives"]
-pub struct SmbGuard {
+pub struct RedirectGuard {
     state: Arc<State>,
     id: u64,
 }
 
-impl SmbGuard {
-    pub(crate) fn is_valid(state: &State, right: &SmbRight) -> bool {
+impl RedirectGuard {
+    pub(crate) fn is_valid(state: &State, right: &RedirectRight) -> bool {
         find(&state.lock().sessions, right).is_ok()
     }
 
-    pub(crate) fn begin(state: &Arc<State>, right: &SmbRight) -> Result<SmbGuard, Errno> {
+    pub(crate) fn begin(state: &Arc<State>, right: &RedirectRight) -> Result<RedirectGuard, Errno> {
         let core = &mut *state.lock();
-        Ok(SmbGuard {
+        Ok(RedirectGuard {
             id: core.redirect.begin(find(&core.sessions, right)?.0, &[]),
             state: Arc::clone(state),
         })
     }
 }
 
-impl Drop for SmbGuard {
+impl Drop for RedirectGuard {
     fn drop(&mut self) {
         self.state.lock().redirect.finish(self.id);
         self.state.phases.progress.notify_all();
@@ -147,7 +147,7 @@ impl Drop for SmbGuard {
 #[derive(Debug)]
 #[must_use = "the I/O is only covered while this lives"]
 pub struct BlockGuard {
-    _io: SmbGuard,
+    _io: RedirectGuard,
     parts: Vec<GrantedBytes>,
 }
 
@@ -156,7 +156,7 @@ impl BlockGuard {
     /// file, so reading it does no harm. Writes are exact.
     pub(crate) fn begin(
         state: &Arc<State>,
-        right: &SmbRight,
+        right: &RedirectRight,
         lun: ByteRange,
         write: bool,
     ) -> Result<BlockGuard, Errno> {
@@ -175,7 +175,7 @@ impl BlockGuard {
             .find(|parts| parts.iter().all(is_held))
             .ok_or(Errno::STALE)?;
         Ok(BlockGuard {
-            _io: SmbGuard { id: core.redirect.begin(right, &parts), state: Arc::clone(state) },
+            _io: RedirectGuard { id: core.redirect.begin(right, &parts), state: Arc::clone(state) },
             parts,
         })
     }

@@ -48,7 +48,7 @@ pub(crate) struct Session {
     pub(super) delegates: bool,
     pub(super) token: String,
     /// The only right that counts for I/O over SMB; see [`super::redirect`].
-    pub(crate) smb_right: u64,
+    pub(crate) redirect_right: u64,
     pub(crate) running: HashMap<u64, Waits>,
     /// Those of `running` that may wait for a lock.
     pub(crate) lock_waits: HashSet<u64>,
@@ -107,7 +107,7 @@ impl SessionTable {
             has_reclaimed: false,
             delegates: false,
             token: hex::encode(rand::random::<[u8; 16]>()),
-            smb_right: 0,
+            redirect_right: 0,
             running: HashMap::new(),
             lock_waits: HashSet::new(),
             replies: ReplyCache::new(replies_max),

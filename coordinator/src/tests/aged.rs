@@ -112,7 +112,7 @@ fn a_redirected_node_with_a_full_index_uses_the_file_system() {
         let b = rig.node(N2);
         let file = image(rig, &b, 200);
         let first = grant(b.ok(get(&b, file, 0, Access::Read, true)));
-        assert!(rig.co().block_begin(&b.smb_right(0), place(&first, 0), BLOCK, false).is_ok());
+        assert!(rig.co().block_begin(&b.redirect_right(0), place(&first, 0), BLOCK, false).is_ok());
         let next = b.ok(get(&b, file, 0, Access::Write, true)).body;
         assert!(matches!(next, Some(reply::Body::Redirect(_))), "{next:?}");
         place(&for_writing(&b, file, 0), 0);

@@ -257,9 +257,9 @@ impl Node {
     }
 
     /// A right of this session for I/O over SMB.
-    pub(crate) fn smb_right(&self, number: u64) -> crate::SmbRight {
-        let token = String::from_utf8(self.welcome().smb_token.to_vec()).unwrap();
-        crate::SmbRight { token: token.into(), number }
+    pub(crate) fn redirect_right(&self, number: u64) -> crate::RedirectRight {
+        let token = String::from_utf8(self.welcome().redirect_token.to_vec()).unwrap();
+        crate::RedirectRight { token: token.into(), number }
     }
 
     pub(crate) fn recalls(&self) -> Vec<Recall> {

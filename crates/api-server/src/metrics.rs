@@ -211,7 +211,9 @@ fn io(page: &mut Page, own: &[&admin::VolumeState]) {
     each("open_files", "Files that applications have open.", |row| row.io.open_files);
     each("direct_read_bytes_total", "Bytes read directly from the LUN.", |row| row.io.direct_read_bytes);
     each("direct_written_bytes_total", "Bytes written directly to the LUN.", |row| row.io.direct_write_bytes);
-    each("redirected_bytes_total", "Bytes of data transferred over SMB.", |row| row.io.smb_bytes);
+    each("redirected_bytes_total", "Bytes of data redirected through the coordinator.", |row| {
+        row.io.smb_bytes + row.io.port_bytes
+    });
     each("control_calls_total", "Calls to the coordinator.", |row| row.io.control_calls);
     each("layouts_granted_total", "Layouts granted to this node.", |row| row.io.layouts_granted);
     each("layouts_recalled_total", "Layouts recalled from this node.", |row| row.io.layouts_recalled);

@@ -59,7 +59,10 @@ impl Process {
             .stdin(Stdio::null())
             // glibc raises its threshold for mapping to the size of the largest block ever freed; from then on each
             // thread's 16 MiB FUSE buffer would be heap memory, touched and kept.
-            .env("MALLOC_MMAP_THRESHOLD_", "1048576");
+            .env("MALLOC_MMAP_THRESHOLD_", "1048576")
+            // Older glibc copies with `rep movsb`, which on AMD Zen 3 is many times slower if source and destination are a few
+            // bytes apart within a page. That is how rustls places each decrypted record.
+            .env("GLIBC_TUNABLES", "glibc.cpu.x86_rep_movsb_threshold=2097152");
         let child = Launcher::get()
             .and_then(move |launcher| launcher.spawn(command, stdin.as_ref(), stdout.as_ref()))
             .with_context(|| format!("cannot run setsid {}", program.display()))?;

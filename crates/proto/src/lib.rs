@@ -33,6 +33,9 @@ pub use generated::*;
 /// Version of the protocol that this build speaks.
 pub const PROTOCOL_VERSION: u32 = 1;
 
+/// The ALPN name of a data connection; see [`DataRequest`].
+pub const DATA_PROTOCOL: &[u8] = b"csv-data/1";
+
 /// Longest file name, in bytes (NAME_MAX of ext4 and XFS).
 pub const NAME_BYTES_MAX: usize = 255;
 

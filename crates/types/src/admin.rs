@@ -604,7 +604,7 @@ pub struct IoCounts {
     pub block_reads: u64,
     /// See `block_reads`.
     pub block_writes: u64,
-    /// By file offset over SMB through the coordinator's file system.
+    /// By file offset through the coordinator's file system.
     pub fs_reads: u64,
     /// See `fs_reads`.
     pub fs_writes: u64,
@@ -616,6 +616,9 @@ pub struct IoCounts {
     pub control_bytes: u64,
     /// Bytes of data sent and received over SMB.
     pub smb_bytes: u64,
+    /// Bytes of data sent and received over data connections to the control port.
+    #[serde(default)]
+    pub port_bytes: u64,
     /// Control-protocol calls.
     pub control_calls: u64,
     /// Layouts granted to this node.

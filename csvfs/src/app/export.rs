@@ -1,9 +1,11 @@
 //! What the coordinator opens for the other nodes: the control service and the SMB share; and the other end of the
 //! share, the pool of SMB workers.
 
+use super::App;
 use crate::events::Events;
+use crate::redirected::connection;
 use anyhow::{Context, Result};
-use csv_coordinator::grpc::{self, Place};
+use csv_coordinator::grpc;
 use csv_smb::pool::{PoolConfig, SmbPool};
 use csv_smb::smbd::{Smbd, SmbdConfig};
 use csv_types::NODES_MAX;
@@ -102,16 +104,14 @@ pub(crate) fn smbd(
 /// # Errors
 /// When the port is taken or a certificate is missing.
 pub(crate) fn control(
-    runtime: &tokio::runtime::Runtime,
-    config: &Config,
-    volume: &VolumeConfig,
-    place: Place,
+    app: &App,
     smb: tokio::sync::mpsc::Receiver<tokio::io::DuplexStream>,
 ) -> Result<IpAddr> {
+    let App { config, volume, .. } = app;
     let own = config.control_addr(config.me(), volume);
     let addr =
         std::iter::once(own.ip()).chain(config.listen.iter().copied()).find(is_here).unwrap_or(own.ip());
-    listen(runtime, config, SocketAddr::new(addr, own.port()), place, smb).map(|()| addr)
+    listen(app, SocketAddr::new(addr, own.port()), smb).map(|()| addr)
 }
 
 fn is_here(addr: &IpAddr) -> bool {
@@ -122,34 +122,28 @@ fn is_here(addr: &IpAddr) -> bool {
 ///
 /// # Errors
 /// As [`control`].
-pub(crate) fn control_at(
-    addr: IpAddr,
-    runtime: &tokio::runtime::Runtime,
-    config: &Config,
-    volume: &VolumeConfig,
-    place: Place,
-) -> Result<()> {
-    let port = config.control_addr(config.me(), volume).port();
+pub(crate) fn control_at(app: &App, addr: IpAddr) -> Result<()> {
+    let port = app.config.control_addr(app.config.me(), &app.volume).port();
     // What comes by SMB the first one takes.
     let (_, nothing) = tokio::sync::mpsc::channel(1);
-    listen(runtime, config, SocketAddr::new(addr, port), place, nothing)
+    listen(app, SocketAddr::new(addr, port), nothing)
 }
 
 fn listen(
-    runtime: &tokio::runtime::Runtime,
-    config: &Config,
+    app: &App,
     addr: SocketAddr,
-    place: Place,
     smb: tokio::sync::mpsc::Receiver<tokio::io::DuplexStream>,
 ) -> Result<()> {
     let listener = TcpListener::bind(addr).with_context(|| {
         format!("cannot listen on {addr} (control_port in csv.toml): check whether the port is in use")
     })?;
-    let secrets_dir = config.local.secrets_dir.clone();
+    let (secrets_dir, place) = (app.config.local.secrets_dir.clone(), app.place.clone());
+    let server = app.hidden.server.clone();
+    let data = Arc::new(move |socket, tls| connection::serve(&server, socket, tls));
     let (_keep, shutdown) = tokio::sync::watch::channel(false);
-    runtime.spawn(async move {
+    app.runtime.spawn(async move {
         let _keep = _keep;
-        let doors = grpc::Doors { port: listener, smb };
+        let doors = grpc::Doors { port: listener, smb, data };
         if let Err(error) = grpc::serve(place, doors, &secrets_dir, shutdown).await {
             tracing::error!(%error, "the control service stopped");
         }

@@ -28,6 +28,7 @@ use crate::client::{ClientOptions, VolumeClient};
 use crate::events::{Events, LAST_EVENTS_WAIT};
 use crate::fuse::device::Device;
 use crate::fuse::hidden::Hidden;
+use crate::redirected::RedirectServer;
 use crate::wire::{self, Wires};
 use crate::{fuse, panics};
 use anyhow::{Context, Result, bail};
@@ -192,7 +193,11 @@ fn start(config: Config, volume: VolumeConfig) -> Result<Arc<App>> {
         last_epoch: Mutex::new(Epoch(0)),
         broken: AtomicBool::new(false),
         nodes: RwLock::default(),
-        hidden: Arc::new(Hidden::new(client.clone(), wires)),
+        hidden: Arc::new(Hidden::new(
+            RedirectServer::new(client.clone()),
+            wires,
+            client.session.first_number(),
+        )),
         place: Place::default(),
         config,
         volume,
@@ -208,7 +213,7 @@ fn start(config: Config, volume: VolumeConfig) -> Result<Arc<App>> {
         runtime,
     });
     app.set_nodes(app.config.nodes.clone(), None);
-    let first = export::control(&app.runtime, &app.config, &app.volume, app.place.clone(), smb)?;
+    let first = export::control(&app, smb)?;
     app.listens.lock().push(first);
     app.listen_at(app.config.listen.clone());
     admin::serve(&app, &socket)?;
@@ -256,7 +261,7 @@ impl App {
             if listens.contains(&addr) {
                 continue;
             }
-            match export::control_at(addr, &self.runtime, &self.config, &self.volume, self.place.clone()) {
+            match export::control_at(self, addr) {
                 Ok(()) => listens.push(addr),
                 Err(error) => tracing::warn!("{error:#}"),
             }

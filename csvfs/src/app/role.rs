@@ -17,9 +17,9 @@
 
 use super::takeover::{RELEASE_LIMIT, RELEASE_STEP, Takeover, mount_note, wait_unmounted};
 use super::{App, export};
-use crate::fuse::hidden::Open;
 use crate::link;
 use crate::link::way::Ways;
+use crate::redirected::Open;
 use anyhow::{Context, Result, anyhow, bail};
 use csv_coordinator::Coordinator;
 use csv_types::admin::{RoleKind, RoleOrder, RoleStatus, TakeOrder};
@@ -217,12 +217,12 @@ impl App {
         }
         self.client.path.use_files(&coordinator);
         self.client.path.set_coordinator(true);
-        let open = self.hidden.open(coordinator.clone(), lun);
+        let open = self.hidden.server.open(coordinator.clone(), lun);
         let local = match link::local::connect(&self.client, &coordinator, self.client.hello()) {
             Ok(local) => local,
             Err(error) => {
                 self.client.path.set_coordinator(false);
-                self.hidden.close(&open, RELEASE_LIMIT);
+                self.hidden.server.close(&open, RELEASE_LIMIT);
                 if coordinator.stop().is_err() {
                     self.forget_mount();
                 }
@@ -296,7 +296,7 @@ impl App {
     }
 
     fn reach_smb(&self, owner: &NodeConfig) -> Result<()> {
-        let mut smb = self.client.smb.workers.write();
+        let mut smb = self.client.redirector.workers.write();
         match &*smb {
             Some(pool) => {
                 let addr = self.config.smb_addr(owner, &self.volume);
@@ -340,7 +340,7 @@ impl App {
             self.client.path.suspend_io();
             coordinator.crash();
         }
-        if !self.hidden.close(&open, DRAIN_LIMIT) {
+        if !self.hidden.server.close(&open, DRAIN_LIMIT) {
             self.client.events.report("hand-over", "I/O from other nodes did not complete in time".into());
         }
         let synced = match how {

@@ -20,6 +20,7 @@ pub(crate) mod inode;
 pub(crate) mod io;
 pub(crate) mod layouts;
 pub(crate) mod open;
+pub(crate) mod prepared;
 mod reclaim;
 mod restart;
 pub(crate) mod session;
@@ -87,7 +88,7 @@ pub(crate) struct VolumeClient {
     pub(crate) files: Arc<OpenFiles>,
     pub(crate) guests: Arc<GuestClaims>,
     pub(crate) path: Arc<LunPath>,
-    pub(crate) smb: Arc<Redirector>,
+    pub(crate) redirector: Arc<Redirector>,
     pub(crate) blocks: Arc<BlockIo>,
     pub(crate) layouts: Arc<LayoutClient>,
     pub(crate) reader: Arc<Reader>,
@@ -140,7 +141,8 @@ impl VolumeClient {
         let page_rights = PageRights::new(&base, &lower.files);
         let cached_pages = CachedPages::new(&base, &lower.attrs, &lower.kernel, &lower.files);
         let Base { chan, inodes, modes, attached, counts, events, restart_file, lease } = base;
-        let Services { meta, kernel, attrs, delegations, files, guests, path, smb, blocks, layouts } = lower;
+        let Services { meta, kernel, attrs, delegations, files, guests, path, redirector, blocks, layouts } =
+            lower;
         let client = VolumeClient {
             volume,
             mount_point,
@@ -166,7 +168,7 @@ impl VolumeClient {
             files,
             guests,
             path,
-            smb,
+            redirector,
             blocks,
             layouts,
             reader,
@@ -242,7 +244,7 @@ impl VolumeClient {
     pub(crate) fn io_counts(&self) -> IoCounts {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let c = &self.counts;
-        let smb_bytes = self.smb.workers.read().as_ref().map_or(0, |pool| pool.bytes_moved());
+        let smb_bytes = self.redirector.workers.read().as_ref().map_or(0, |pool| pool.bytes_moved());
         IoCounts {
             direct_reads: get(&c.direct_reads),
             direct_writes: get(&c.direct_writes),
@@ -256,6 +258,7 @@ impl VolumeClient {
             control_writes: get(&c.control_writes),
             control_bytes: get(&c.control_bytes),
             smb_bytes,
+            port_bytes: get(&c.port_bytes),
             control_calls: get(&self.chan.calls),
             layouts_granted: get(&c.layouts_granted),
             layouts_recalled: get(&c.layouts_recalled),

@@ -15,6 +15,7 @@
 use super::VolumeClient;
 use super::channel::Link;
 use super::inode::Inode;
+use super::io::data_port::Offer;
 use crate::clock::now_ms;
 use csv_proto as proto;
 use csv_types::admin::{ControlWay, VolumeState};
@@ -76,7 +77,7 @@ impl VolumeClient {
             link.send(proto::ClientMessage { epoch: epoch.0, body: Some(Out::LayoutReturn(message)) });
         }
         self.chan.linked(link, epoch);
-        self.smb.set_token(String::from_utf8_lossy(&welcome.smb_token).into_owned());
+        self.redirector.set_token(String::from_utf8_lossy(&welcome.redirect_token).into());
         if welcome.unsynced_lost || has_missed {
             self.syncer.unsynced_lost(epoch);
         }
@@ -145,6 +146,7 @@ impl VolumeClient {
     /// Call this when the connection to the coordinator is lost.
     pub(crate) fn disconnected(&self) {
         self.chan.unlinked();
+        self.redirector.port.set_offer(Offer::NoSession);
         self.inodes.all().iter().for_each(|inode| inode.io.lock().cache.disconnected());
     }
 

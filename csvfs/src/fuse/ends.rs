@@ -1,21 +1,18 @@
 //! How an I/O of the hot path ends: with an answer, or with another try by the blocking way. Needs nothing of
 //! the request loop, so that an I/O which the request loop could not wait for ends like any other.
 
-use super::hidden::Hidden;
 use super::hot::{Holds, Hot};
 use super::slow::{Slow, WriteWhat};
 use crate::client::state::count;
+use crate::redirected::{RedirectServer, Target};
 use csv_lun::{AlignedBuf, LunError};
-use csv_sys::pool::Pool;
 use std::sync::Arc;
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Ends {
     pub(super) slow: Slow,
-    pub(super) hidden: Arc<Hidden>,
-    /// What smbd does for other nodes must never wait behind this node's own requests, which may wait for them.
-    pub(super) hidden_pool: Pool,
+    pub(super) server: Arc<RedirectServer>,
 }
 
 impl Ends {
@@ -27,22 +24,15 @@ impl Ends {
             return false;
         }
         let (client, device) = (&self.slow.client, &self.slow.device);
-        // The kernel knows nothing of a write for another node.
-        if let Holds::Layout { inode, .. } = &hot.holds
-            && hot.write
-            && hot.for_other.is_some()
-        {
-            client.cached_pages.lease_broken(inode);
-        }
+        let is_own = hot.is_own();
         match hot.holds {
-            // Writes for other nodes never extend the file, so they cannot be void.
-            Holds::Layout { inode, token } if hot.write && hot.for_other.is_none() => {
-                if !client.layouts.end_io(&inode, token, true) {
+            Holds::Layout { inode, token } => {
+                if !client.layouts.end_io(&inode, token, hot.write) && hot.write {
                     self.slow.write(hot.caller, inode, hot.buf, WriteWhat::plain(hot.offset, hot.len));
                     return false;
                 }
             }
-            holds @ (Holds::Layout { .. } | Holds::Blocks(_)) => holds.end(client, hot.write),
+            Holds::Redirected(held) => held.1.end(hot.write),
         }
         if hot.write {
             device.wrote(hot.unique, hot.len);
@@ -51,7 +41,7 @@ impl Ends {
         }
         client.blocks.bufs.put(hot.buf);
         // What is done for another node counts there.
-        if hot.for_other.is_none() {
+        if is_own {
             let counts = &client.counts;
             let (number, bytes) = match hot.write {
                 true => (&counts.direct_writes, &counts.direct_write_bytes),
@@ -66,15 +56,18 @@ impl Ends {
     /// Gives a hot I/O to the blocking way, which finds out what there is to do.
     pub(super) fn redo(&self, hot: Hot) {
         let client = &self.slow.client;
-        if let Some(nodeid) = hot.for_other {
-            hot.holds.end(client, false);
-            if hot.write {
-                return self.hidden_write(hot.unique, nodeid, hot.offset, hot.len, hot.buf);
+        let (inode, token) = match hot.holds {
+            Holds::Layout { inode, token } => (inode, token),
+            Holds::Redirected(held) => {
+                let (target, permit) = *held;
+                permit.end(false);
+                if hot.write {
+                    return self.hidden_write(hot.unique, target, hot.offset, hot.len, hot.buf);
+                }
+                client.blocks.bufs.put(hot.buf);
+                return self.hidden_read(hot.unique, target, hot.offset, hot.len);
             }
-            client.blocks.bufs.put(hot.buf);
-            return self.hidden_read(hot.unique, nodeid, hot.offset, hot.len);
-        }
-        let Holds::Layout { inode, token } = hot.holds else { return };
+        };
         client.layouts.end_io(&inode, token, false);
         if hot.write {
             self.slow.write(hot.caller, inode, hot.buf, WriteWhat::plain(hot.offset, hot.len));
@@ -84,19 +77,19 @@ impl Ends {
         }
     }
 
-    pub(super) fn hidden_read(&self, unique: u64, nodeid: u64, offset: u64, len: usize) {
-        let (hidden, device) = (self.hidden.clone(), self.slow.device.clone());
-        self.hidden_pool.run(move || match hidden.read(nodeid, offset, len) {
+    pub(super) fn hidden_read(&self, unique: u64, target: Target, offset: u64, len: usize) {
+        let (server, device) = (self.server.clone(), self.slow.device.clone());
+        self.server.pool.run(move || match server.read(&target, offset, len) {
             Ok(data) => device.reply(unique, &data),
             Err(errno) => device.error(unique, errno),
         });
     }
 
-    pub(super) fn hidden_write(&self, unique: u64, nodeid: u64, offset: u64, len: usize, buf: AlignedBuf) {
-        let (hidden, device, client) =
-            (self.hidden.clone(), self.slow.device.clone(), self.slow.client.clone());
-        self.hidden_pool.run(move || {
-            let outcome = hidden.write(nodeid, offset, &buf[..len]);
+    pub(super) fn hidden_write(&self, unique: u64, target: Target, offset: u64, len: usize, buf: AlignedBuf) {
+        let (server, device, client) =
+            (self.server.clone(), self.slow.device.clone(), self.slow.client.clone());
+        self.server.pool.run(move || {
+            let outcome = server.write(&target, offset, &buf[..len]);
             client.blocks.bufs.put(buf);
             match outcome {
                 Ok(()) => device.wrote(unique, len),

@@ -24,8 +24,8 @@ use super::forward::Forwarder;
 use super::gate::Gate;
 use super::gathering::{Gathering, HELD_CHECK, Held, Verdict};
 use super::helpers::Helpers;
-use super::hidden::{Hidden, Target};
-use super::hot::{Holds, Hot, caller, span};
+use super::hidden::{Content, Hidden};
+use super::hot::{Holds, Hot, caller};
 use super::meta::Meta;
 use super::prefault::Prefault;
 use super::redirect::Redirect;
@@ -40,16 +40,15 @@ use super::{abi, handshake, locks};
 use crate::client::VolumeClient;
 use crate::client::channel::unanswered::SENT_AGAIN;
 use crate::client::channel::{Caller, Signal};
-use crate::client::inode::preallocation::Ahead;
-use crate::client::inode::{FileIo, Inode};
-use crate::client::io::reach::Spot;
+use crate::client::inode::Inode;
+use crate::client::prepared::{Prepared, Preparer};
 use crate::client::turns::Turn;
+use crate::redirected::Target;
 use abi::{InHeader, IoIn, LkIn};
-use csv_coordinator::SmbRight;
-use csv_layout::cache::Segment;
+use csv_layout::cache::IoToken;
 use csv_lun::{AlignedBuf, Lun, LunError};
 use csv_sys::pool::{IDLE_LIMIT, Pool};
-use csv_types::{ByteRange, FS_BLOCK_BYTES, LunOffset};
+use csv_types::ByteRange;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::time::Timespec;
@@ -91,7 +90,7 @@ pub(crate) struct RequestLoop {
     asked: Option<OwnedFd>,
     /// Who has asked, until no request is found any more.
     turn: Turn,
-    segments: Vec<Segment>,
+    preparer: Preparer,
     /// The inode of the last request: most I/O comes in runs.
     last: Option<Arc<Inode>>,
     /// `InodeTable::replaced` when it was remembered.
@@ -125,6 +124,14 @@ fn whole_request(head: &[u8], payload: &[u8], size: usize) -> Vec<u8> {
     [&head[..size.min(head.len())], &payload[..size.saturating_sub(head.len())]].concat()
 }
 
+fn range_of(io: IoIn) -> ByteRange {
+    ByteRange::at(io.offset, io.size.into())
+}
+
+fn own(prepared: Prepared<IoToken>, inode: Arc<Inode>) -> Prepared<Holds> {
+    prepared.map(|token| Holds::Layout { inode, token })
+}
+
 impl RequestLoop {
     pub(super) fn new(
         device: Arc<Device>,
@@ -133,7 +140,7 @@ impl RequestLoop {
         helpers: Arc<Helpers>,
         fuser: Arc<Forwarder>,
     ) -> RequestLoop {
-        let (meta_pool, hidden_pool) = (Pool::new("csvfs-meta", 128), Pool::new("csvfs-hidden", 128));
+        let meta_pool = Pool::new("csvfs-meta", 128);
         let waiting = Waiting::new(client.clone());
         let prefault = Prefault::new(!client.files.handles.lock().is_empty());
         let meta = Meta::new(
@@ -141,7 +148,7 @@ impl RequestLoop {
             client.clone(),
             hidden.clone(),
             meta_pool.clone(),
-            hidden_pool.clone(),
+            hidden.server.pool.clone(),
             waiting.clone(),
             Gate::new(client.clone(), helpers),
         );
@@ -153,7 +160,8 @@ impl RequestLoop {
             lun: client.modes.lun(),
             gathering: Gathering::new(device.clone(), client.clone()),
             redirect: Redirect::new(slow.clone()),
-            ends: Arc::new(Ends { slow: slow.clone(), hidden: hidden.clone(), hidden_pool }),
+            ends: Arc::new(Ends { slow: slow.clone(), server: hidden.server.clone() }),
+            preparer: Preparer::new(client.clone()),
             slow,
             device,
             client,
@@ -166,7 +174,6 @@ impl RequestLoop {
             second: Pool::new("fuse-pump-2", 1),
             asked: None,
             turn: Turn::default(),
-            segments: Vec::new(),
             last: None,
             last_replaced: 0,
             deferred: None,
@@ -252,6 +259,7 @@ impl RequestLoop {
                     }
                 }
             }
+            self.redirect.flush();
             if drained {
                 self.turn.over();
             }
@@ -490,30 +498,27 @@ impl RequestLoop {
         Some(inode)
     }
 
-    /// The LUN when data may go straight to it now.
-    fn direct_lun(&self) -> Option<&Arc<Lun>> {
-        if !self.client.modes.is_direct() || !self.client.lease.is_alive() {
-            return None;
-        }
-        // With a fault injected the blocking way has to show it.
-        self.lun.as_ref().filter(|lun| !lun.is_faulty())
+    /// A read into a new buffer.
+    fn hot_read(&self, header: &InHeader, io: IoIn, prepared: Prepared<Holds>) -> Hot {
+        let buf = self.client.blocks.bufs.take(prepared.span.block_len);
+        Hot::new(header, io, prepared, buf)
+    }
+
+    fn prepare_hidden(&mut self, target: &Target, io: IoIn, is_write: bool) -> Option<Prepared<Holds>> {
+        let prepared = self.hidden.server.prepare(&mut self.preparer, target, range_of(io), is_write)?;
+        Some(prepared.map(|permit| Holds::Redirected(Box::new((target.clone(), permit)))))
     }
 
     fn read(&mut self, header: &InHeader, io: IoIn) {
         if Hidden::owns(header.nodeid) {
-            let hot = match self.hidden.target(header.nodeid) {
-                Ok(Target::File(inode, owner)) => {
-                    self.hot_read(header, io, &inode).map(|hot| hot.for_other_by(owner))
-                }
-                Ok(Target::Blocks(right)) => self.hot_block_read(header, io, &right),
-                Ok(Target::Wire(wire)) => return self.wire_read(header.unique, wire, io),
-                Err(errno) => return self.device.error(header.unique, errno),
+            return match self.hidden.content(header.nodeid) {
+                Ok(Content::Data(target)) => match self.prepare_hidden(&target, io, false) {
+                    Some(prepared) => self.deferred = Some(self.hot_read(header, io, prepared)),
+                    None => self.ends.hidden_read(header.unique, target, io.offset, io.size as usize),
+                },
+                Ok(Content::Wire(wire)) => self.wire_read(header.unique, wire, io),
+                Err(errno) => self.device.error(header.unique, errno),
             };
-            match hot {
-                Some(hot) => self.deferred = Some(hot),
-                None => self.ends.hidden_read(header.unique, header.nodeid, io.offset, io.size as usize),
-            }
-            return;
         }
         let Some(inode) = self.inode(header.nodeid) else {
             return self.device.error(header.unique, Errno::STALE);
@@ -533,23 +538,20 @@ impl RequestLoop {
         } else if self.slow.read_ahead(header, io, &inode) {
             return;
         }
-        match self.hot_read(header, io, &inode) {
-            Some(hot) => self.deferred = Some(hot),
+        match self.preparer.read(&inode, range_of(io)) {
+            Some(prepared) => self.deferred = Some(self.hot_read(header, io, own(prepared, inode))),
             None if self.read_hole(header, io, &inode) => self.spins = true,
             None => {
                 let (caller, len) = (Caller { handle: io.handle, ..caller(header) }, io.size as usize);
                 self.spins = false;
-                if !self.redirect.read(caller, &inode, io.offset, len, &mut self.segments) {
-                    self.slow.read(caller, inode, io.offset, len);
-                }
+                self.redirect.read(caller, inode, io.offset, len);
             }
         }
     }
 
     /// Answers a read that the cached map shows to be all zeros.
     fn read_hole(&self, header: &InHeader, io: IoIn, inode: &Inode) -> bool {
-        let range = ByteRange::at(io.offset, u64::from(io.size));
-        if self.direct_lun().is_none() || !inode.io.lock().cache.holds_hole(range) {
+        if self.preparer.direct_lun().is_none() || !inode.io.lock().cache.holds_hole(range_of(io)) {
             return false;
         }
         let mut zeros = self.client.blocks.bufs.get(io.size as usize);
@@ -559,52 +561,25 @@ impl RequestLoop {
         true
     }
 
-    fn hot_read(&mut self, header: &InHeader, io: IoIn, inode: &Arc<Inode>) -> Option<Hot> {
-        let block = u64::from(self.direct_lun()?.logical_block_bytes());
-        self.segments.clear();
-        let range = ByteRange::at(io.offset, u64::from(io.size));
-        let outcome = inode.io.lock().cache.begin_read(range, &mut self.segments);
-        let token = self.client.layouts.plain_hit(inode, outcome)?;
-        let placed = match self.segments.as_slice() {
-            [segment] => Spot::of(inode.file, segment).and_then(|spot| {
-                let span = span(spot.at, segment.len, block)?;
-                Some((self.client.path.reach.place_now(spot.begin_at(span.from))?, span))
-            }),
-            // Several pieces, or a hole.
-            _ => None,
-        };
-        let Some((place, span)) = placed else {
-            self.client.layouts.end_io(inode, token, false);
-            return None;
-        };
-        let holds = Holds::Layout { inode: inode.clone(), token };
-        Some(Hot::read(header, io, holds, place, span, self.client.blocks.bufs.take(span.block_len)))
-    }
-
     fn write(&mut self, header: &InHeader, io: IoIn, payload: &mut AlignedBuf) {
         let len = io.size as usize;
         if len > IO_BYTES_MAX {
             return self.device.error(header.unique, Errno::INVAL);
         }
         if Hidden::owns(header.nodeid) {
-            let range = ByteRange::at(io.offset, u64::from(io.size));
-            let hot = match self.hidden.target(header.nodeid) {
-                Ok(Target::File(inode, owner)) if inode.io.lock().overwrites(range, FS_BLOCK_BYTES) => {
-                    self.hot_write(header, io, &inode).map(|hot| hot.for_other_by(owner))
+            return match self.hidden.content(header.nodeid) {
+                Ok(Content::Data(target)) => {
+                    let buf = self.payload_of(payload, len);
+                    match self.prepare_hidden(&target, io, true) {
+                        Some(prepared) => self.deferred = Some(Hot::new(header, io, prepared, buf)),
+                        None => self.ends.hidden_write(header.unique, target, io.offset, len, buf),
+                    }
                 }
-                Ok(Target::File(..)) => None,
-                Ok(Target::Blocks(right)) => self.hot_block_write(header, io, &right),
-                Ok(Target::Wire(wire)) => {
-                    return self.wire_write(header.unique, wire, io.offset, payload[..len].to_vec());
+                Ok(Content::Wire(wire)) => {
+                    self.wire_write(header.unique, wire, io.offset, payload[..len].to_vec())
                 }
-                Err(errno) => return self.device.error(header.unique, errno),
+                Err(errno) => self.device.error(header.unique, errno),
             };
-            let buf = self.payload_of(payload, len);
-            match hot {
-                Some(hot) => self.deferred = Some(Hot { buf, ..hot }),
-                None => self.ends.hidden_write(header.unique, header.nodeid, io.offset, len, buf),
-            }
-            return;
         }
         let Some(inode) = self.inode(header.nodeid) else {
             return self.device.error(header.unique, Errno::STALE);
@@ -624,54 +599,15 @@ impl RequestLoop {
         if !append
             && !kills
             && sync == Sync::No
-            && let Some(mut hot) = self.hot_write(header, io, &inode)
+            && let Some(prepared) = self.preparer.write(&inode, range_of(io))
         {
-            hot.buf = self.payload_of(payload, len);
-            self.deferred = Some(hot);
+            self.deferred = Some(Hot::new(header, io, own(prepared, inode), self.payload_of(payload, len)));
             return;
         }
         let buf = self.payload_of(payload, len);
         self.spins = false;
         let what = WriteWhat { offset: io.offset, len, append, kill_setid, sync };
-        if let Err(buf) = self.redirect.write(caller, &inode, buf, what, &mut self.segments) {
-            self.slow.write(caller, inode, buf, what);
-        }
-    }
-
-    fn hot_write(&mut self, header: &InHeader, io: IoIn, inode: &Arc<Inode>) -> Option<Hot> {
-        self.direct_lun()?;
-        if self.client.smb.has_unknown_outcomes() {
-            return None;
-        }
-        self.segments.clear();
-        let range = ByteRange::at(io.offset, u64::from(io.size));
-        if !range.is_aligned(FS_BLOCK_BYTES) {
-            return None;
-        }
-        let (outcome, ahead) = {
-            let FileIo { cache, prealloc, .. } = &mut *inode.io.lock();
-            let outcome = cache.begin_write(range, FS_BLOCK_BYTES, &mut self.segments);
-            let end = prealloc.begin_early_request(cache.eof(), range.end).map(Ahead::End);
-            (
-                outcome,
-                end.or(prealloc.begin_early_fill(range, |near| cache.first_hole(near)).map(Ahead::Hole)),
-            )
-        };
-        if let Some(ahead) = ahead {
-            self.client.layouts.ask_ahead(inode, ahead);
-        }
-        let token = self.client.layouts.plain_hit(inode, outcome)?;
-        let placed = match self.segments.as_slice() {
-            [segment] => {
-                Spot::of(inode.file, segment).and_then(|spot| self.client.path.reach.place_now(spot))
-            }
-            _ => None,
-        };
-        let Some(place) = placed else {
-            self.client.layouts.end_io(inode, token, false);
-            return None;
-        };
-        Some(Hot::write(header, io, Holds::Layout { inode: inode.clone(), token }, place))
+        self.redirect.write(caller, inode, buf, what);
     }
 
     /// Does the deferred I/O, which is alone, in line, unless a file system would have it wait, nobody
@@ -730,7 +666,7 @@ impl RequestLoop {
     fn complete(&mut self) -> bool {
         self.workers.wake();
         self.flight.complete(|hot, result| {
-            let own = hot.for_other.is_none();
+            let own = hot.is_own();
             if self.ends.finish(hot, result) {
                 self.spins = own;
             }
@@ -738,31 +674,10 @@ impl RequestLoop {
     }
 
     fn finish(&mut self, hot: Hot, result: Result<(), LunError>) {
-        let own = hot.for_other.is_none();
+        let own = hot.is_own();
         if self.ends.finish(hot, result) {
             self.spins = own;
         }
-    }
-
-    /// The LUN when it may be used for other nodes from here.
-    fn block_lun(&self) -> Option<&Arc<Lun>> {
-        self.lun.as_ref().filter(|lun| !lun.is_faulty())
-    }
-
-    fn hot_block_read(&self, header: &InHeader, io: IoIn, right: &SmbRight) -> Option<Hot> {
-        let block = u64::from(self.block_lun()?.logical_block_bytes());
-        let range = ByteRange::at(io.offset, u64::from(io.size));
-        let (held, place) = self.hidden.block_io(right, range, block, false)?;
-        let span = span(LunOffset(io.offset), range.len(), block)?;
-        let buf = self.client.blocks.bufs.take(span.block_len);
-        Some(Hot::read(header, io, Holds::Blocks(held), place, span, buf))
-    }
-
-    fn hot_block_write(&self, header: &InHeader, io: IoIn, right: &SmbRight) -> Option<Hot> {
-        let block = u64::from(self.block_lun()?.logical_block_bytes());
-        let range = ByteRange::at(io.offset, u64::from(io.size));
-        let (held, place) = self.hidden.block_io(right, range, block, true)?;
-        Some(Hot::write(header, io, Holds::Blocks(held), place))
     }
 
     fn wire_read(&self, unique: u64, wire: Uuid, io: IoIn) {

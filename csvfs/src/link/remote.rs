@@ -9,11 +9,13 @@
 use super::way::{Reached, Ways};
 use crate::client::VolumeClient;
 use crate::client::channel::Link;
+use crate::client::io::data_port::Offer;
 use crate::client::state::count;
 use crate::clock::now_ms;
 use anyhow::{Context, Result, bail};
 use csv_coordinator::grpc::Outgoing;
 use csv_proto as proto;
+use csv_types::admin::ControlWay;
 use prost::Message;
 use proto::call::Op;
 use proto::client_message::Body as Out;
@@ -130,6 +132,8 @@ async fn run(
     }
     let link = Arc::new(RemoteLink { out, client: client.clone() });
     client.welcomed(link, &welcome, hello_ms)?;
+    let has_port = way == ControlWay::Port && welcome.serves_data;
+    client.redirector.port.set_offer(if has_port { Offer::Port(ways.data_dial()) } else { Offer::Smb });
     let ended = tokio::select! {
         outcome = receive(client, &mut stream) => outcome.map(|()| Ended::Broken),
         () = ways.better_than(way) => Ok(Ended::Left),

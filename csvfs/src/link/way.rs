@@ -11,6 +11,8 @@
 //! connection is made anew, and the session resumes: calls under way are sent again under their numbers,
 //! nothing is lost. The port counts as reached when TLS has got through, and SMB is not left before that.
 
+use crate::client::io::data_link::Dial;
+use crate::client::io::frames::FrameStream;
 use crate::client::state::control::Control;
 use crate::wire;
 use anyhow::{Context, Result, bail};
@@ -42,6 +44,8 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for the handshakes, on a busy machine.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+/// Shorter, because I/O that holds layouts waits for it, and SMB can take over.
+const DATA_HANDSHAKE_MAX: Duration = Duration::from_secs(3);
 /// What is sent must be acknowledged by the coordinator's kernel within this time, or its machine has vanished.
 const UNACKED_MAX_MS: u32 = 5_000;
 
@@ -67,7 +71,7 @@ struct Server {
 /// The ways to one coordinator.
 #[derive(Debug)]
 pub(crate) struct Ways {
-    server: Server,
+    server: Arc<Server>,
     smb: PoolConfig,
     /// Made when it is needed first.
     pool: Option<Arc<SmbPool>>,
@@ -87,7 +91,7 @@ impl Ways {
         smb: PoolConfig,
         secrets_dir: &Path,
     ) -> Result<Ways> {
-        let server = Server::new((node, port), secrets_dir)?;
+        let server = Arc::new(Server::new((node, port), secrets_dir)?);
         Ok(Ways { server, smb, pool: None, choice: control.choice.subscribe(), found: None })
     }
 
@@ -129,6 +133,12 @@ impl Ways {
         let carrier = Carrier::Smb(wire::open(pool).await?);
         let channel = self.server.shake_hands(carrier).await?;
         Ok(Reached { channel, way: ControlWay::Smb, why })
+    }
+
+    /// Opens data connections to the port, from threads outside the runtime in which this is called.
+    pub(crate) fn data_dial(&self) -> Dial {
+        let (server, runtime) = (self.server.clone(), tokio::runtime::Handle::current());
+        Arc::new(move || runtime.block_on(server.connect_data()))
     }
 
     /// SMB is not needed any more. The end of a worker is waited for.
@@ -213,13 +223,27 @@ impl Server {
         shaken.with_context(|| format!("{} accepts connections, but none works", self.port))
     }
 
+    async fn connect_data(&self) -> Result<FrameStream> {
+        let mut config = ClientConfig::clone(&self.tls);
+        config.alpn_protocols = vec![csv_proto::DATA_PROTOCOL.to_vec()];
+        let stream = dial(self.port, DIAL_MAX).await?;
+        stream.set_nodelay(true)?;
+        let shaken = tokio::time::timeout(DATA_HANDSHAKE_MAX, csv_net::shake_hands(Arc::new(config), stream));
+        let (stream, peer) = shaken.await.context("no response to the handshake")??;
+        self.check_peer(&peer).map_err(anyhow::Error::msg)?;
+        let (socket, tls) = stream.into_inner();
+        Ok(FrameStream::new(socket.into_std()?, tls.into())?)
+    }
+
+    fn check_peer(&self, peer: &Peer) -> Result<(), String> {
+        match csv_net::node_of(&self.secrets_dir, peer)? {
+            node if node == self.node => Ok(()),
+            node => Err(format!("reached node {node} instead of {}", self.node)),
+        }
+    }
+
     async fn shake_hands(&self, carrier: Carrier) -> Result<Channel> {
-        let is_it = |peer: &Peer| match csv_net::node_of(&self.secrets_dir, peer) {
-            Ok(node) if node == self.node => Ok(()),
-            Ok(node) => Err(format!("reached node {node} instead of {}", self.node)),
-            Err(why) => Err(why),
-        };
-        let connected = carrier.connect(&self.endpoint, self.tls.clone(), is_it);
+        let connected = carrier.connect(&self.endpoint, self.tls.clone(), |peer| self.check_peer(peer));
         Ok(tokio::time::timeout(HANDSHAKE_MAX, connected).await.context("no response to the handshake")??)
     }
 

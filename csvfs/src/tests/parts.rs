@@ -63,12 +63,12 @@ fn a_loss_is_reported_to_the_handles_that_were_open() {
 
 #[test]
 fn redirected_writes_are_counted_and_await_a_sync() {
-    let (base, Services { layouts, smb, .. }, _dir) = parts();
+    let (base, Services { layouts, redirector, .. }, _dir) = parts();
     let inode = base.inodes.reference(FILE);
     layouts.redirected(&inode, false, Some(5));
-    assert!(inode.is_unsynced() && inode.io.lock().size() == 5 && !smb.has_unknown_outcomes());
-    smb.outcome_unknown(&smb.file_path(&inode));
-    assert!(smb.has_unknown_outcomes());
+    assert!(inode.is_unsynced() && inode.io.lock().size() == 5 && !redirector.has_unknown_outcomes());
+    redirector.outcome_unknown(&redirector.target(Some(FILE)));
+    assert!(redirector.has_unknown_outcomes());
 }
 
 #[test]

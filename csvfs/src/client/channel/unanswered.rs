@@ -243,7 +243,7 @@ fn kind_of(op: &Op) -> Option<(u64, u64)> {
         | Op::AdminOrder(_)
         | Op::ListStates(_)
         | Op::MapFile(_)
-        | Op::SmbRight(_)
+        | Op::RedirectRight(_)
         | Op::Snapshot(_)
         | Op::Trim(_) => return None,
     };

@@ -56,7 +56,7 @@ pub(crate) struct WriteAt<'a> {
     pub(crate) append: bool,
     /// The writer may not keep set-id bits.
     pub(crate) kill_setid: bool,
-    /// Written for another node, for which only an overwrite of whole blocks is durable enough: see `fuse::hidden`.
+    /// Written for another node, for which only an overwrite of whole blocks is durable enough: see [`crate::redirected`].
     pub(crate) for_other: bool,
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct Services {
     pub(crate) files: Arc<OpenFiles>,
     pub(crate) guests: Arc<GuestClaims>,
     pub(crate) path: Arc<LunPath>,
-    pub(crate) smb: Arc<Redirector>,
+    pub(crate) redirector: Arc<Redirector>,
     pub(crate) blocks: Arc<BlockIo>,
     pub(crate) layouts: Arc<LayoutClient>,
 }
@@ -81,11 +81,11 @@ impl Services {
         let attrs = Attributes::new(base, &meta);
         let files = OpenFiles::new(base, mount_point, first_number);
         let path = LunPath::new(base);
-        let smb = Redirector::new(base, &path, first_number);
-        let blocks = BlockIo::new(base, &path, &smb);
+        let redirector = Redirector::new(base, &path, first_number);
+        let blocks = BlockIo::new(base, &path, &redirector);
         let layouts = LayoutClient::new(base, &meta, &kernel, &files, maps);
         let guests = GuestClaims::new(base, &files, &kernel);
         let delegations = Delegations::new(base, &meta);
-        Services { meta, kernel, attrs, delegations, files, guests, path, smb, blocks, layouts }
+        Services { meta, kernel, attrs, delegations, files, guests, path, redirector, blocks, layouts }
     }
 }

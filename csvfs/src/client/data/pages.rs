@@ -55,7 +55,7 @@ pub(crate) struct PageWriter {
     lease: Arc<SessionLease>,
     kernel: Arc<KernelCache>,
     files: Arc<OpenFiles>,
-    smb: Arc<Redirector>,
+    redirector: Arc<Redirector>,
     blocks: Arc<BlockIo>,
     layouts: Arc<LayoutClient>,
     reader: Arc<Reader>,
@@ -77,7 +77,7 @@ impl PageWriter {
             lease: base.lease.clone(),
             kernel: lower.kernel.clone(),
             files: lower.files.clone(),
-            smb: lower.smb.clone(),
+            redirector: lower.redirector.clone(),
             blocks: lower.blocks.clone(),
             layouts: lower.layouts.clone(),
             reader: reader.clone(),
@@ -169,7 +169,7 @@ impl PageWriter {
             Ok(_) => Err(Errno::AGAIN),
             Err(errno) => Err(errno),
         };
-        let may_write = is_known && self.modes.is_direct() && !self.smb.has_unknown_outcomes();
+        let may_write = is_known && self.modes.is_direct() && !self.redirector.has_unknown_outcomes();
         may_write && self.write_changes(inode, offset, data, merge).is_ok()
     }
 

@@ -8,10 +8,9 @@ use crate::client::channel::{Caller, Channel};
 use crate::client::inode::Inode;
 use crate::client::inode::requests::Need;
 use crate::client::io::blocks::BlockIo;
-use crate::client::io::path::LunPath;
 use crate::client::io::reach::Spot;
 use crate::client::io::redirector::Redirector;
-use crate::client::io::{Moved, SMB_BYTES_MAX, Step, Way};
+use crate::client::io::{Moved, Step, Way};
 use crate::client::layouts::LayoutClient;
 use crate::client::open::OpenFiles;
 use crate::client::state::lease::SessionLease;
@@ -20,6 +19,7 @@ use crate::client::state::{Base, Counts, count};
 use csv_layout::Access;
 use csv_layout::cache::{IoToken, Outcome, Segment};
 use csv_proto as proto;
+use csv_smb::jobs::NotDone;
 use csv_types::ByteRange;
 use proto::call::Op;
 use proto::reply::Body;
@@ -40,8 +40,7 @@ pub(crate) struct Reader {
     pub(super) kernel: Arc<KernelCache>,
     pub(super) attrs: Arc<Attributes>,
     pub(super) files: Arc<OpenFiles>,
-    pub(super) path: Arc<LunPath>,
-    pub(super) smb: Arc<Redirector>,
+    pub(super) redirector: Arc<Redirector>,
     pub(super) blocks: Arc<BlockIo>,
     pub(super) layouts: Arc<LayoutClient>,
 }
@@ -57,8 +56,7 @@ impl Reader {
             kernel: lower.kernel.clone(),
             attrs: lower.attrs.clone(),
             files: lower.files.clone(),
-            path: lower.path.clone(),
-            smb: lower.smb.clone(),
+            redirector: lower.redirector.clone(),
             blocks: lower.blocks.clone(),
             layouts: lower.layouts.clone(),
         })
@@ -233,7 +231,7 @@ impl Reader {
         }
     }
 
-    /// The coordinator's file system, by file offset: over SMB, or in-process on the coordinator itself.
+    /// The coordinator's file system, by file offset. The coordinator's own node has no transport, and uses a call.
     pub(crate) fn read_through_fs(
         &self,
         caller: Caller,
@@ -241,34 +239,21 @@ impl Reader {
         offset: u64,
         len: usize,
     ) -> Result<Vec<u8>, Errno> {
-        if self.path.is_coordinator() || self.smb.pool().is_err() {
-            return self.read_by_call(caller, inode, offset, len);
-        }
-        let pool = self.smb.pool()?;
         let deadline = Instant::now() + self.chan.timeout(caller);
-        let mut data = vec![0; len];
-        let mut done = 0;
-        while done < len {
-            let end = len.min(done + SMB_BYTES_MAX);
-            // The path is made anew each time: after a change of coordinator the session has another token.
-            match pool.read_at(&self.smb.file_path(inode).path, offset + done as u64, &mut data[done..end]) {
+        while let Some(transport) = self.redirector.transport() {
+            // After a change of coordinator, the session has another token.
+            let (target, mut data) = (self.redirector.target(Some(inode.file)), vec![0; len]);
+            match self.redirector.read(&transport, &target, offset, &mut data) {
                 Ok(got) => {
-                    done += got;
-                    if got == 0 || done < end {
-                        break;
-                    }
+                    self.layouts.redirected(inode, false, None);
+                    data.truncate(got);
+                    return Ok(data);
                 }
-                Err(error) if error.is_rejected() => return self.read_by_call(caller, inode, offset, len),
-                Err(error) if error.is_fatal() => {
-                    self.smb.hold_back(&error);
-                    return self.read_by_call(caller, inode, offset, len);
-                }
-                Err(error) => self.smb.pause_before_retry(caller, &error, deadline)?,
+                Err(NotDone::Rejected) => break,
+                Err(NotDone::Unknown) => self.redirector.pause_before_retry(caller, deadline)?,
             }
         }
-        self.layouts.redirected(inode, false, None);
-        data.truncate(done);
-        Ok(data)
+        self.read_by_call(caller, inode, offset, len)
     }
 
     /// The kernel reads pages to keep them. Has anything to be seen to then? A program that opened the file

@@ -12,7 +12,7 @@ use crate::client::inode::{FileIo, Inode};
 use crate::client::io::blocks::BlockIo;
 use crate::client::io::path::LunPath;
 use crate::client::io::redirector::Redirector;
-use crate::client::io::{Moved, SMB_BYTES_MAX, Step, Way};
+use crate::client::io::{Moved, Step, Way};
 use crate::client::layouts::LayoutClient;
 use crate::client::open::OpenFiles;
 use crate::client::state::attached::Attached;
@@ -22,6 +22,7 @@ use crate::programs;
 use csv_layout::Access;
 use csv_layout::cache::{IoToken, Outcome, Segment};
 use csv_proto as proto;
+use csv_smb::jobs::NotDone;
 use csv_types::{ByteRange, FS_BLOCK_BYTES};
 use parking_lot::MutexGuard;
 use proto::call::Op;
@@ -49,7 +50,7 @@ pub(crate) struct Writer {
     delegations: Arc<Delegations>,
     files: Arc<OpenFiles>,
     path: Arc<LunPath>,
-    smb: Arc<Redirector>,
+    redirector: Arc<Redirector>,
     blocks: Arc<BlockIo>,
     layouts: Arc<LayoutClient>,
 }
@@ -67,7 +68,7 @@ impl Writer {
             delegations: lower.delegations.clone(),
             files: lower.files.clone(),
             path: lower.path.clone(),
-            smb: lower.smb.clone(),
+            redirector: lower.redirector.clone(),
             blocks: lower.blocks.clone(),
             layouts: lower.layouts.clone(),
         })
@@ -356,43 +357,28 @@ impl Writer {
         inode: &Arc<Inode>,
         write: WriteAt<'_>,
     ) -> Result<(), Errno> {
-        // SMB has no append. Gathered data would arrive as the coordinator's own write, and wait for its own delegation.
-        if self.path.is_coordinator() || write.append || caller.tenure != 0 || self.smb.pool().is_err() {
+        // Only a call can append. Gathered data would arrive as the coordinator's own write, and wait for its own delegation.
+        if self.path.is_coordinator() || write.append || caller.tenure != 0 {
             return self.write_by_call(caller, inode, write);
         }
-        let pool = self.smb.pool()?;
         let deadline = Instant::now() + self.chan.timeout(caller);
-        let mut done = 0;
-        for piece in write.data.chunks(SMB_BYTES_MAX) {
-            let offset = write.offset + done;
-            done += piece.len() as u64;
-            loop {
-                // Made anew each time: after a change of coordinator the session has another token.
-                self.smb.await_right(caller)?;
-                let path = self.smb.file_path(inode);
-                // The path may belong to a new session, whose reclaim decides whether the caller may still write.
-                self.path.wait_for_reclaim(caller)?;
-                if self.files.lost.bars_write(caller, inode.file) {
-                    return Err(Errno::IO);
-                }
-                let wrote = pool.write_at(&path.path, offset, piece);
-                self.smb.wrote(&path, &wrote);
-                match wrote {
-                    Ok(()) => break,
-                    // SMB knows "disk full" only as one error among many: the control call tells exactly.
-                    Err(error) if error.is_rejected() || error.is_fatal() => {
-                        if error.is_fatal() {
-                            self.smb.hold_back(&error);
-                        }
-                        let rest = WriteAt { offset, data: piece, ..write };
-                        self.write_by_call(caller, inode, rest)?;
-                        break;
-                    }
-                    Err(error) => self.smb.pause_before_retry(caller, &error, deadline)?,
-                }
+        loop {
+            self.redirector.await_right(caller)?;
+            // The target may belong to a new session, whose reclaim decides whether the caller may still write.
+            let target = self.redirector.target(Some(inode.file));
+            self.path.wait_for_reclaim(caller)?;
+            if self.files.lost.bars_write(caller, inode.file) {
+                return Err(Errno::IO);
+            }
+            let send = |transport| self.redirector.write(&transport, &target, write.offset, write.data);
+            match self.redirector.transport().map(send) {
+                Some(Ok(())) => break,
+                // A refusal can have many causes, such as a full volume. The call returns the exact error.
+                Some(Err(NotDone::Rejected)) | None => return self.write_by_call(caller, inode, write),
+                Some(Err(NotDone::Unknown)) => self.redirector.pause_before_retry(caller, deadline)?,
             }
         }
-        self.layouts.redirected(inode, false, Some(write.offset + done));
+        self.layouts.redirected(inode, false, Some(write.offset + write.data.len() as u64));
         Ok(())
     }
 

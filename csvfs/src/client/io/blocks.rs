@@ -1,10 +1,10 @@
-//! LUN blocks: straight to the device, or over SMB to the coordinator's block service.
+//! LUN blocks: straight to the device, or redirected to the coordinator's block service.
 
 use super::path::LunPath;
 use super::reach::{Spot, through_file};
 use super::redirector::Redirector;
 use super::scattered::Scattered;
-use super::{Blocks, Moved, SMB_BYTES_MAX, Way};
+use super::{Blocks, Moved, Way};
 use crate::client::channel::{Caller, Channel};
 use crate::client::inode::Inode;
 use crate::client::inode::mapped::merge;
@@ -35,11 +35,11 @@ pub(crate) struct BlockIo {
     counts: Arc<Counts>,
     events: Arc<Events>,
     path: Arc<LunPath>,
-    smb: Arc<Redirector>,
+    redirector: Arc<Redirector>,
 }
 
 impl BlockIo {
-    pub(crate) fn new(base: &Base, path: &Arc<LunPath>, smb: &Arc<Redirector>) -> Arc<BlockIo> {
+    pub(crate) fn new(base: &Base, path: &Arc<LunPath>, redirector: &Arc<Redirector>) -> Arc<BlockIo> {
         Arc::new(BlockIo {
             bufs: BufPool::new(),
             chan: base.chan.clone(),
@@ -47,7 +47,7 @@ impl BlockIo {
             counts: base.counts.clone(),
             events: base.events.clone(),
             path: path.clone(),
-            smb: smb.clone(),
+            redirector: redirector.clone(),
         })
     }
 
@@ -79,7 +79,11 @@ impl BlockIo {
                     *deadline = Instant::now() + self.chan.timeout(caller);
                     continue;
                 }
-                ModeKind::FsRedirected | ModeKind::BlockRedirected if !self.smb.is_ready() => Way::Call,
+                ModeKind::FsRedirected | ModeKind::BlockRedirected
+                    if !self.path.is_coordinator() && self.redirector.transport().is_none() =>
+                {
+                    Way::Call
+                }
                 ModeKind::FsRedirected => {
                     self.path.wait_for_reclaim(caller)?;
                     Way::Fs
@@ -94,17 +98,17 @@ impl BlockIo {
             };
             // What is done for another node waits for that node's doubts, not for this one's.
             if !caller.bound {
-                self.smb.await_right(caller)?;
+                self.redirector.await_right(caller)?;
             }
             return Ok(way);
         }
     }
 
-    /// Which way blocks go now. `None` on a node that has just left direct mode and has never had another coordinator.
+    /// Which way blocks go now. `None` on a node that has just left direct mode or lost its transport.
     pub(crate) fn blocks(&self) -> Option<Blocks> {
         match (self.modes.kind(), self.modes.lun()) {
             (ModeKind::Direct, Some(lun)) => Some(Blocks::Direct(lun)),
-            _ => Some(Blocks::Redirected(self.smb.pool().ok()?, self.smb.block_path())),
+            _ => Some(Blocks::Redirected(self.redirector.transport()?, self.redirector.target(None))),
         }
     }
 
@@ -149,7 +153,10 @@ impl BlockIo {
             }
             // The block service reads around what is asked, but gives out only bytes that are granted: the last
             // block of a file is granted up to the end of the file.
-            Blocks::Redirected(pool, path) => self.smb.read(pool, &path.path, spot.at.0, out),
+            Blocks::Redirected(transport, target) => {
+                let read = self.redirector.read(transport, target, spot.at.0, out);
+                Ok(Redirector::done_or_again(read == Ok(out.len())))
+            }
         }
     }
 
@@ -163,19 +170,9 @@ impl BlockIo {
                 }
                 Ok(moved)
             }
-            Blocks::Redirected(pool, path) => {
-                let mut at = spot.at.0;
-                for piece in data.chunks(SMB_BYTES_MAX) {
-                    let done = pool.write_at(&path.path, at, piece);
-                    self.smb.wrote(path, &done);
-                    let moved = self.smb.classify(done.map(|()| piece.len()), piece.len())?;
-                    if moved != Moved::Done {
-                        return Ok(moved);
-                    }
-                    at += piece.len() as u64;
-                }
-                Ok(Moved::Done)
-            }
+            Blocks::Redirected(transport, target) => Ok(Redirector::done_or_again(
+                self.redirector.write(transport, target, spot.at.0, data).is_ok(),
+            )),
         }
     }
 

@@ -2,24 +2,27 @@
 
 pub(crate) mod blocks;
 pub(crate) mod claim;
+pub(crate) mod data_link;
+pub(crate) mod data_port;
 pub(crate) mod flushes;
+pub(crate) mod frames;
 pub(crate) mod path;
 pub(crate) mod reach;
 pub(crate) mod redirector;
+pub(crate) mod right;
 mod scattered;
-pub(crate) mod smb_right;
 
-use crate::client::io::smb_right::SmbPath;
+use crate::client::io::redirector::Transport;
+use crate::client::io::right::Target;
 use std::sync::Arc;
 
-/// Largest request over SMB, in bytes. smbd's buffers are not page-aligned, and FUSE on the coordinator splits what
-/// touches more than 256 pages: a full MiB would reach the block service in pieces that are no whole blocks.
-pub(crate) const SMB_BYTES_MAX: usize = 512 << 10;
+/// The largest request on a data connection, in bytes.
+pub(crate) const PIECE_BYTES_MAX: usize = 1 << 20;
 
 /// Where the blocks of an I/O go in this round.
 pub(crate) enum Blocks {
     Direct(Arc<csv_lun::Lun>),
-    Redirected(Arc<csv_smb::pool::SmbPool>, SmbPath),
+    Redirected(Transport, Target),
 }
 
 /// Which way data goes in one round.
@@ -29,7 +32,7 @@ pub(crate) enum Way {
     Blocks,
     /// Through the coordinator's file system.
     Fs,
-    /// By the control protocol: redirected, and SMB cannot be used now, or not yet.
+    /// By the control protocol: redirected, and no transport can be used now, or not yet.
     Call,
 }
 

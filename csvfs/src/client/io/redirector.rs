@@ -1,10 +1,11 @@
-//! Sends redirected I/O to the coordinator over SMB, under the right of [`super::smb_right`].
+//! Sends redirected I/O to the coordinator, over a data connection or SMB, under the right of [`super::right`].
 
+use super::data_link::{DataLink, Job};
+use super::data_port::{Availability, DataPort};
 use super::path::LunPath;
-use super::smb_right::{SmbPath, SmbRight, State};
-use super::{Moved, SMB_BYTES_MAX};
+use super::right::{RedirectRight, State, Target};
+use super::{Moved, PIECE_BYTES_MAX};
 use crate::client::channel::{Caller, Channel};
-use crate::client::inode::Inode;
 use crate::client::state::Base;
 use crate::client::state::modes::Modes;
 use crate::clock::now_ms;
@@ -12,22 +13,104 @@ use crate::events::Events;
 use csv_proto as proto;
 use csv_proto::call::Op;
 use csv_smb::error::Outcome;
+use csv_smb::jobs::{self, NotDone, Transfer};
 use csv_smb::pool::{SmbError, SmbPool};
+use csv_types::FileId;
 use parking_lot::RwLock;
 use rustix::io::Errno;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+/// Largest request over SMB, in bytes. smbd's buffers are not page-aligned, and FUSE on the coordinator splits what
+/// touches more than 256 pages: a full MiB would reach the block service in pieces that are no whole blocks.
+const SMB_BYTES_MAX: usize = 512 << 10;
 /// Pause before redirected blocks are tried again.
-const SMB_RETRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// So long SMB is not tried again after an error that a repetition does not mend, in milliseconds.
 const SMB_HOLD_MS: u64 = 5_000;
 
+#[derive(Debug, Clone)]
+pub(crate) enum Transport {
+    Port(Arc<DataLink>),
+    Smb(Arc<SmbPool>),
+}
+
+impl Transport {
+    pub(crate) fn piece_bytes_max(&self) -> usize {
+        match self {
+            Transport::Port(_) => PIECE_BYTES_MAX,
+            Transport::Smb(_) => SMB_BYTES_MAX,
+        }
+    }
+
+    /// Starts a job, at the latest with the next [`Transport::flush`]. Never blocks. A job over SMB needs the pool's receiver.
+    pub(crate) fn submit(&self, job: Job) {
+        let refused = match self {
+            Transport::Port(link) => link.submit(job).err().map(|job| job.transfer),
+            Transport::Smb(pool) => {
+                let Job { target, offset, is_write, transfer } = job;
+                let job = jobs::Job { path: target.path().into(), offset, write: is_write, transfer };
+                pool.submit(job).err().map(|job| job.transfer)
+            }
+        };
+        if let Some(transfer) = refused {
+            transfer.done(Err(NotDone::Rejected));
+        }
+    }
+
+    pub(crate) fn flush(&self) {
+        if let Transport::Port(link) = self {
+            link.flush();
+        }
+    }
+}
+
+/// A transfer for which a thread waits. It returns what was read.
+struct Awaited {
+    source: Vec<u8>,
+    sink: Vec<u8>,
+    outcome: mpsc::Sender<Result<Vec<u8>, NotDone>>,
+}
+
+impl Awaited {
+    /// Writes `source` if there is one, and otherwise reads `len` bytes.
+    fn run(
+        transport: &Transport,
+        target: &Target,
+        offset: u64,
+        source: &[u8],
+        len: usize,
+    ) -> Result<Vec<u8>, NotDone> {
+        let (outcome, done) = mpsc::channel();
+        let transfer = Box::new(Awaited { source: source.to_vec(), sink: vec![0; len], outcome });
+        transport.submit(Job { target: target.clone(), offset, is_write: !source.is_empty(), transfer });
+        transport.flush();
+        done.recv().unwrap_or(Err(NotDone::Unknown))
+    }
+}
+
+impl Transfer for Awaited {
+    fn source(&self) -> &[u8] {
+        &self.source
+    }
+
+    fn sink(&mut self) -> &mut [u8] {
+        &mut self.sink
+    }
+
+    fn done(self: Box<Self>, moved: Result<usize, NotDone>) {
+        let Awaited { mut sink, outcome, .. } = *self;
+        sink.truncate(moved.unwrap_or(0));
+        let _the_receiver_waits = outcome.send(moved.map(|_| sink));
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Redirector {
+    pub(crate) port: Arc<DataPort>,
     pub(crate) workers: RwLock<Option<Arc<SmbPool>>>,
-    smb_right: Arc<SmbRight>,
+    right: Arc<RedirectRight>,
     /// SMB is not tried before this time of [`now_ms`].
     smb_hold_until_ms: AtomicU64,
     chan: Arc<Channel>,
@@ -39,8 +122,9 @@ pub(crate) struct Redirector {
 impl Redirector {
     pub(crate) fn new(base: &Base, path: &Arc<LunPath>, first_number: u64) -> Arc<Redirector> {
         Arc::new(Redirector {
+            port: DataPort::new(base.counts.clone(), base.events.clone()),
             workers: RwLock::default(),
-            smb_right: Arc::new(SmbRight::after(first_number - 1)),
+            right: Arc::new(RedirectRight::after(first_number - 1)),
             smb_hold_until_ms: 0.into(),
             chan: base.chan.clone(),
             modes: base.modes.clone(),
@@ -49,31 +133,39 @@ impl Redirector {
         })
     }
 
-    /// The SMB pool.
-    pub(crate) fn pool(&self) -> Result<Arc<SmbPool>, Errno> {
-        self.workers.read().clone().ok_or(Errno::IO)
+    /// The transport that can carry data immediately. Without one, the caller uses a call. Connections and SMB workers are
+    /// started on the way, and nothing waits for that.
+    pub(crate) fn transport(&self) -> Option<Transport> {
+        if self.path.is_coordinator() {
+            return None;
+        }
+        match self.port.availability() {
+            Availability::NoSession => None,
+            Availability::Ready(link) => Some(Transport::Port(link)),
+            Availability::UseSmb if now_ms() < self.smb_hold_until_ms.load(Ordering::Acquire) => None,
+            Availability::UseSmb => {
+                let pool = self.workers.read().clone()?;
+                let is_ready = pool.is_ready().inspect_err(|error| self.hold_back(error)).is_ok_and(|is| is);
+                is_ready.then_some(Transport::Smb(pool))
+            }
+        }
     }
 
     /// May a write or a call of this node still land whose outcome nobody knows (decisions 024 and 040)? Then
     /// nothing is written without waiting for that.
     pub(crate) fn has_unknown_outcomes(&self) -> bool {
-        self.smb_right.is_uncertain() || self.chan.has_cancelled()
+        self.right.is_uncertain() || self.chan.has_cancelled()
     }
 
-    /// What stands for the LUN on the share.
-    pub(crate) fn block_path(&self) -> SmbPath {
-        self.smb_right.path("block", "")
-    }
-
-    /// What stands for a file on the share.
-    pub(crate) fn file_path(&self, inode: &Inode) -> SmbPath {
-        self.smb_right.path("file", &format!("-{}-{}", inode.file.ino, inode.file.generation))
+    /// A file, or without one the LUN, under the current right.
+    pub(crate) fn target(&self, file: Option<FileId>) -> Target {
+        self.right.target(file)
     }
 
     /// The session has this token now.
-    pub(crate) fn set_token(&self, token: String) {
+    pub(crate) fn set_token(&self, token: Arc<str>) {
         let used = {
-            let mut state = self.smb_right.state.lock();
+            let mut state = self.right.state.lock();
             if state.token == token {
                 return;
             }
@@ -87,26 +179,19 @@ impl Redirector {
         }
     }
 
-    /// A write ended so. To be called before the layout under which it was sent can go back.
-    pub(crate) fn wrote<T>(&self, path: &SmbPath, done: &Result<T, SmbError>) {
-        if done.as_ref().is_err_and(|error| error.outcome() == Outcome::Unknown) {
-            self.outcome_unknown(path);
-        }
-    }
-
-    /// The outcome of a write to this file is unknown.
-    pub(crate) fn outcome_unknown(&self, path: &SmbPath) {
-        self.request_right(|state| state.number == path.right);
+    /// The outcome of a write is unknown. Call this before the layout under which it was sent can be returned.
+    pub(crate) fn outcome_unknown(&self, target: &Target) {
+        self.request_right(|state| state.number == target.right);
     }
 
     fn request_right(&self, only_if: impl FnOnce(&State) -> bool) {
-        let Some(number) = self.smb_right.next(only_if) else { return };
-        let (right, modes) = (self.smb_right.clone(), self.modes.clone());
+        let Some(number) = self.right.next(only_if) else { return };
+        let (right, modes) = (self.right.clone(), self.modes.clone());
         let done = Box::new(move |outcome| {
             right.answered(number, outcome);
             modes.wake();
         });
-        let op = Op::SmbRight(proto::SmbRight { number });
+        let op = Op::RedirectRight(proto::RedirectRight { number });
         if let Err(refused) = self.chan.start(Caller::default(), op, done) {
             // Too many calls are under way; whoever waits for the right asks again.
             (refused.done)(Err(Errno::AGAIN));
@@ -118,69 +203,96 @@ impl Redirector {
     /// # Errors
     /// EINTR; EIO when the coordinator does not answer in time.
     pub(crate) fn await_right(&self, caller: Caller) -> Result<(), Errno> {
-        if !self.smb_right.is_uncertain() {
+        if !self.right.is_uncertain() {
             return Ok(());
         }
-        self.request_right(|state| !state.asked && self.smb_right.is_uncertain());
+        self.request_right(|state| !state.asked && self.right.is_uncertain());
         let killed = std::cell::Cell::new(false);
         while !killed.get() {
-            if let Some(outcome) = self.smb_right.renewal() {
+            if let Some(outcome) = self.right.renewal() {
                 return outcome;
             }
             self.modes.wait_change(self.modes.kind(), || {
                 killed.set(killed.get() || self.chan.is_killed(caller));
-                killed.get() || self.smb_right.renewal().is_some()
+                killed.get() || self.right.renewal().is_some()
             });
         }
         Err(Errno::INTR)
     }
 
+    /// Returns the bytes that were read, which are fewer only at the end of a file.
     pub(crate) fn read(
         &self,
-        pool: &csv_smb::pool::SmbPool,
-        path: &str,
-        place: u64,
+        transport: &Transport,
+        target: &Target,
+        offset: u64,
         out: &mut [u8],
-    ) -> Result<Moved, Errno> {
-        let mut at = place;
-        for piece in out.chunks_mut(SMB_BYTES_MAX) {
-            let len = piece.len();
-            let moved = self.classify(pool.read_at(path, at, piece), len)?;
-            if moved != Moved::Done {
-                return Ok(moved);
+    ) -> Result<usize, NotDone> {
+        let mut done = 0;
+        for piece in out.chunks_mut(transport.piece_bytes_max()) {
+            let at = offset + done as u64;
+            let got = match transport {
+                Transport::Smb(pool) => {
+                    pool.read_at(&target.path(), at, piece).map_err(|error| self.smb_failed(&error))?
+                }
+                Transport::Port(_) => {
+                    let data = Awaited::run(transport, target, at, &[], piece.len())?;
+                    piece[..data.len()].copy_from_slice(&data);
+                    data.len()
+                }
+            };
+            done += got;
+            if got < piece.len() {
+                break;
             }
-            at += len as u64;
         }
-        Ok(Moved::Done)
+        Ok(done)
     }
 
-    /// What an SMB transfer means for the loop: a refused or unknown outcome is repeated (the same bytes at the same
-    /// place), since the layout may have been recalled or the server restarted meanwhile. A server that goes down can
-    /// also refuse the password or cut a read short.
-    pub(crate) fn classify(
+    /// After an error, a part may have been written. If that is unknown, the next right has been requested.
+    pub(crate) fn write(
         &self,
-        done: Result<usize, csv_smb::pool::SmbError>,
-        want: usize,
-    ) -> Result<Moved, Errno> {
-        match done {
-            Ok(got) if got == want => Ok(Moved::Done),
-            Err(error) if error.is_fatal() => {
-                self.hold_back(&error);
-                Ok(Moved::Again)
-            }
-            other => {
-                match other {
-                    Ok(got) => tracing::debug!(got, want, "a short redirected read is repeated"),
-                    Err(error) => tracing::debug!(%error, "redirected I/O is repeated"),
+        transport: &Transport,
+        target: &Target,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<(), NotDone> {
+        let step = transport.piece_bytes_max();
+        let written =
+            data.chunks(step).zip((offset..).step_by(step)).try_for_each(|(piece, at)| match transport {
+                Transport::Smb(pool) => {
+                    pool.write_at(&target.path(), at, piece).map_err(|error| self.smb_failed(&error))
                 }
-                std::thread::sleep(SMB_RETRY_PAUSE);
-                Ok(Moved::Again)
-            }
+                Transport::Port(_) => Awaited::run(transport, target, at, piece, 0).map(drop),
+            });
+        if written == Err(NotDone::Unknown) {
+            self.outcome_unknown(target);
         }
+        written
+    }
+
+    fn smb_failed(&self, error: &SmbError) -> NotDone {
+        tracing::debug!(%error, "redirected I/O over SMB has failed");
+        match error.outcome() {
+            Outcome::Unknown => return NotDone::Unknown,
+            Outcome::Fatal => self.hold_back(error),
+            Outcome::Rejected => {}
+        }
+        NotDone::Rejected
+    }
+
+    /// Blocks that were not moved completely are repeated, since the layout may have been recalled or the server restarted. A server
+    /// that goes down can also cut a read short.
+    pub(crate) fn done_or_again(is_complete: bool) -> Moved {
+        if is_complete {
+            return Moved::Done;
+        }
+        std::thread::sleep(RETRY_PAUSE);
+        Moved::Again
     }
 
     /// SMB does not work and will not by itself: for a while redirected data goes by the control protocol.
-    pub(crate) fn hold_back(&self, error: &csv_smb::pool::SmbError) {
+    fn hold_back(&self, error: &SmbError) {
         let (now, until) = (now_ms(), &self.smb_hold_until_ms);
         if until.swap(now + SMB_HOLD_MS, Ordering::AcqRel) < now {
             let text = format!("redirected I/O is using the slower control protocol: {error}");
@@ -188,29 +300,7 @@ impl Redirector {
         }
     }
 
-    pub(crate) fn is_held_back(&self) -> bool {
-        now_ms() < self.smb_hold_until_ms.load(Ordering::Acquire)
-    }
-
-    /// Can redirected data go by SMB at once? Workers are started on the way; nothing waits for that. On the coordinator itself no
-    /// data goes by SMB.
-    pub(crate) fn is_ready(&self) -> bool {
-        if self.is_held_back() {
-            return false;
-        }
-        let Some(pool) = self.pool().ok().filter(|_| !self.path.is_coordinator()) else { return true };
-        pool.is_ready().unwrap_or_else(|error| {
-            self.hold_back(&error);
-            false
-        })
-    }
-
-    pub(crate) fn pause_before_retry(
-        &self,
-        caller: Caller,
-        error: &csv_smb::pool::SmbError,
-        deadline: Instant,
-    ) -> Result<(), Errno> {
+    pub(crate) fn pause_before_retry(&self, caller: Caller, deadline: Instant) -> Result<(), Errno> {
         if self.chan.is_killed(caller) {
             return Err(Errno::INTR);
         }
@@ -218,7 +308,9 @@ impl Redirector {
             return Err(Errno::NOMEDIUM);
         }
         if Instant::now() >= deadline {
-            self.events.report("smb-error", format!("file-system redirected I/O failed: {error}"));
+            let text = "file-system redirected I/O failed, because the coordinator did not reply within op_timeout_ms; \
+                        check its network and its paths to the LUN";
+            self.events.report("io-error", text.to_owned());
             return Err(Errno::IO);
         }
         std::thread::sleep(Duration::from_millis(50));

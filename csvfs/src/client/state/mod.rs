@@ -34,6 +34,7 @@ pub(crate) struct Counts {
     pub(crate) control_reads: AtomicU64,
     pub(crate) control_writes: AtomicU64,
     pub(crate) control_bytes: AtomicU64,
+    pub(crate) port_bytes: AtomicU64,
     pub(crate) layouts_granted: AtomicU64,
     pub(crate) layouts_recalled: AtomicU64,
 }

@@ -1,4 +1,4 @@
-//! The right under which this node's SMB workers do their I/O at the coordinator.
+//! The right under which this node's redirected I/O runs at the coordinator, on either transport.
 //!
 //! ```text
 //!           a write's outcome is unknown, or a new session      the coordinator has answered
@@ -8,25 +8,39 @@
 //! Such a write may still lie in a queue and arrive after its repetition. So its right is given up for the next one at
 //! once: the request for that goes ahead of any layout that is given back afterwards. Until it is answered this node
 //! writes nothing, by whatever way, and reads nothing that is not a hit of a layout. After the answer nothing can arrive
-//! any more (`coordinator/src/granting/smb_right.rs`).
+//! any more (`coordinator/src/state/redirect.rs`).
 
 use csv_proto as proto;
+use csv_types::FileId;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A file on the share, and the number of the right that its name carries.
+/// What a redirected I/O addresses, and under which right.
 #[derive(Debug, Clone)]
-pub(crate) struct SmbPath {
-    pub(crate) path: Arc<str>,
+pub(crate) struct Target {
+    pub(super) token: Arc<str>,
     pub(super) right: u64,
+    /// `None` for the LUN.
+    pub(super) file: Option<FileId>,
+}
+
+impl Target {
+    /// Its name on the SMB share.
+    pub(super) fn path(&self) -> String {
+        let right = if self.right == 0 { String::new() } else { format!("-{}", self.right) };
+        match self.file {
+            Some(file) => format!("/.csvfs/file-{}-{}-{}{right}", self.token, file.ino, file.generation),
+            None => format!("/.csvfs/block-{}{right}", self.token),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct State {
     /// Secret of the session.
-    pub(super) token: String,
+    pub(super) token: Arc<str>,
     pub(super) number: u64,
 
     /// The right was used in this session.
@@ -36,15 +50,15 @@ pub(super) struct State {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct SmbRight {
+pub(crate) struct RedirectRight {
     pub(super) state: Mutex<State>,
     uncertain: AtomicBool,
 }
 
-impl SmbRight {
+impl RedirectRight {
     /// Goes on after processes whose rights have numbers up to this one.
-    pub(crate) fn after(number: u64) -> SmbRight {
-        SmbRight { state: Mutex::new(State { number, ..State::default() }), ..SmbRight::default() }
+    pub(crate) fn after(number: u64) -> RedirectRight {
+        RedirectRight { state: Mutex::new(State { number, ..State::default() }), ..RedirectRight::default() }
     }
 
     /// May a write still arrive whose outcome this node does not know?
@@ -59,12 +73,10 @@ impl SmbRight {
         (!state.asked).then(|| if self.is_uncertain() { Err(Errno::IO) } else { Ok(()) })
     }
 
-    pub(super) fn path(&self, kind: &str, file: &str) -> SmbPath {
+    pub(super) fn target(&self, file: Option<FileId>) -> Target {
         let mut state = self.state.lock();
         state.used = true;
-        let number = if state.number == 0 { String::new() } else { format!("-{}", state.number) };
-        let path = format!("/.csvfs/{kind}-{}{file}{number}", state.token);
-        SmbPath { path: path.into(), right: state.number }
+        Target { token: state.token.clone(), right: state.number, file }
     }
 
     /// Goes on to the next right, unless that has been asked for already; its number is to be asked for.
@@ -102,10 +114,10 @@ mod tests {
 
     #[test]
     fn a_right_uncertain_is_certain_again_when_the_last_one_asked_for_is_answered() {
-        let right = SmbRight::default();
-        right.state.lock().token = "abc".to_owned();
-        let first = right.path("block", "");
-        assert_eq!(&*first.path, "/.csvfs/block-abc");
+        let right = RedirectRight::default();
+        right.state.lock().token = "abc".into();
+        let first = right.target(None);
+        assert_eq!(first.path(), "/.csvfs/block-abc");
         assert_eq!(right.next(|state| state.number == first.right), Some(1));
         assert_eq!(right.next(|state| state.number == first.right), None, "void already");
         assert_eq!(right.next(|_| true), Some(2), "a new session");
@@ -116,12 +128,12 @@ mod tests {
         assert_eq!(right.next(|state| !state.asked), Some(3));
         right.answered(3, Ok(proto::Reply::default()));
         assert!(!right.is_uncertain());
-        assert_eq!(&*right.path("file", "-12-7").path, "/.csvfs/file-abc-12-7-3");
+        assert_eq!(right.target(Some(FileId { ino: 12, generation: 7 })).path(), "/.csvfs/file-abc-12-7-3");
     }
 
     #[test]
     fn only_a_failed_renewal_is_an_error() {
-        let right = SmbRight::default();
+        let right = RedirectRight::default();
         for (number, answer, outcome) in
             [(1, Ok(proto::Reply::default()), Ok(())), (2, reply(Errno::STALE), Err(Errno::IO))]
         {
