@@ -15,9 +15,11 @@ from benchlib import Failure, Result
 SUITES: dict[str, list[str]] = {
     "backups": [],
     "balancer": [],
+    "copies": ["with-xfs.sh"],
     "files": ["with-xfs.sh", "with-glusterfs.sh"],
     "io": ["with-xfs.sh"],
     "peers": ["with-xfs.sh", "with-glusterfs.sh"],
+    "redirected": [],
     "scale": [],
     "size": [],
     "snapshots": ["with-xfs.sh"],

@@ -36,6 +36,24 @@ impl BackingFs {
         self.reflinks().watch(file, pwrite_full(&fd, data, offset))
     }
 
+    /// Writes whole blocks around the page cache, so that new space is written once.
+    pub(crate) fn write_direct(&self, file: FileId, offset: u64, data: &[u8]) -> Result<()> {
+        let range = ByteRange::at(offset, data.len() as u64);
+        if !range.is_aligned(self.align()) {
+            return Err(Errno::INVAL);
+        }
+        self.changing_fd(file)?;
+        self.reflinks().before_overwrite(file, range)?;
+        let copy;
+        let aligned = if data.as_ptr().align_offset(DIRECT_ALIGN) == 0 {
+            data
+        } else {
+            copy = csv_lun::AlignedBuf::copy_padded(data, DIRECT_ALIGN);
+            &copy[..]
+        };
+        self.reflinks().watch(file, pwrite_full(&*self.fds.direct_fd(file)?, aligned, offset))
+    }
+
     /// Reads around the page cache, any offset and length; short only at the end of the file on disk.
     ///
     /// # Errors

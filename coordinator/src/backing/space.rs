@@ -37,6 +37,9 @@ const ZEROS_BYTES: usize = 2 << 20;
 static ZEROS: LazyLock<AlignedBuf> = LazyLock::new(|| AlignedBuf::new(ZEROS_BYTES));
 const _: () = assert!(ZEROS_BYTES.is_multiple_of(DIRECT_ALIGN));
 
+/// Larger holes are filled faster with a direct write each.
+const CACHED_ZEROS_BYTES_MAX: usize = 128 << 10;
+
 /// One call writes the zeros this often, so that the device has a queue of requests instead of one.
 const ZEROS_PER_CALL: u64 = 16;
 
@@ -190,9 +193,9 @@ impl Space<'_> {
         Ok(())
     }
 
-    /// As [`BackingFs::make_written`], for several small, disjoint ranges of whole blocks inside the file, with one commit.
+    /// As [`BackingFs::make_written`], for several disjoint ranges of whole blocks inside the file, with one commit.
     ///
-    /// The zeros go through the page cache, because its writeback sends them to the LUN concurrently. The caller guards the
+    /// The zeros of small holes go through the page cache, because its writeback sends them to the LUN concurrently. The caller guards the
     /// ranges, holds the file's lock, and has called [`BackingFs::make_grantable`].
     ///
     /// # Errors
@@ -208,9 +211,9 @@ impl Space<'_> {
             gaps.extend(gaps_of(&raw, *range));
         }
         self.fs.change_times.keeping_mtime(file, &fd, || {
-            let filled = gaps.iter().try_for_each(|gap| {
-                let zeros = usize::try_from(gap.range.len()).ok().and_then(|len| ZEROS.get(..len));
-                pwrite_full(&fd, zeros.ok_or(Errno::INVAL)?, gap.range.start)
+            let filled = gaps.iter().try_for_each(|gap| match usize::try_from(gap.range.len()) {
+                Ok(len) if len <= CACHED_ZEROS_BYTES_MAX => pwrite_full(&fd, &ZEROS[..len], gap.range.start),
+                Ok(_) | Err(_) => self.fill(file, &fd, &[*gap]),
             });
             if filled.is_err() {
                 give_back(&fd, &gaps, u64::MAX);

@@ -12,7 +12,9 @@ use crate::journal::Durability;
 use crate::request::{Answer, Call, Done, Fail, count};
 use crate::snapshots::{RangeClone, Snapshots};
 use crate::state::{Change, Exclusive, Shared, Subject};
-use csv_proto::{CopyRange, Data, Fallocate, Fsync, Read, Seek, SetAttr, Write, file_id, reply};
+use csv_proto::{
+    ChangeRanges, CopyRange, Data, Fallocate, Fsync, Read, Seek, SetAttr, Write, file_id, reply,
+};
 use csv_types::{ByteRange, FileId};
 use rustix::io::Errno;
 use std::sync::Arc;
@@ -201,6 +203,8 @@ impl FileData {
                 let once =
                     self.durability.once(call, Some(State::Appending(logged_span(file, own.size, len))));
                 once.of_data(file).run_plain(|| self.fs.write(file, own.size, &write.data))?;
+            } else if write.direct {
+                self.fs.write_direct(file, write.offset, &write.data)?;
             } else if write.sync
                 || !self.durability.try_logged(call, |fs| {
                     fs.intents().write_logged(file, write.offset, &write.data, write.attr)
@@ -246,6 +250,34 @@ impl FileData {
                     .once(call, Some(if moves { State::UNKNOWN } else { clearing }))
                     .of_data(file)
                     .run_plain(change)?;
+            }
+        }
+        self.holders.changed(call.at.node, &[Change::attr(file)]).await;
+        Ok(self.answers.attr_answer(call.at.node, file, Vec::new()).await?.into())
+    }
+
+    pub(crate) async fn change_ranges(&self, call: &Call, op: ChangeRanges) -> Result<Done, Fail> {
+        let file = file_id(op.file)?;
+        let ranges: Vec<_> =
+            op.ranges.iter().map(|range| ByteRange { start: range.start, end: range.end }).collect();
+        if !csv_lun::ranges::are_valid(&ranges) {
+            return Err(Errno::INVAL.into());
+        }
+        let hull = ByteRange::new(ranges[0].start, ranges[ranges.len() - 1].end);
+        if call.applied.is_none() {
+            let own = self.own(file, Span::Bytes(hull)).await?;
+            let inside = ByteRange::new(0, self.fs.block_floor(own.size));
+            let ranges =
+                ranges.iter().map(|range| range.intersect(&inside)).filter(|range| !range.is_empty());
+            if op.discard {
+                let mode = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE).cast_unsigned();
+                let punch = |range: ByteRange| self.fs.fallocate(file, mode, range.start, range.len());
+                let once = self.durability.once(call, Some(State::UNKNOWN)).of_data(file);
+                once.run_plain(|| ranges.into_iter().try_for_each(punch))?;
+            } else {
+                self.fs.make_grantable(file)?;
+                self.fs.space().make_all_written(file, &ranges.collect::<Vec<_>>())?;
+                call.is_committed.store(true, std::sync::atomic::Ordering::Relaxed);
             }
         }
         self.holders.changed(call.at.node, &[Change::attr(file)]).await;

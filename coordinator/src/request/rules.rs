@@ -90,6 +90,7 @@ pub(crate) fn rules(op: &Op) -> Rules {
         Op::Setxattr(op) => once(When::Normal, files(&[op.file])),
         Op::Removexattr(op) => once(When::Normal, files(&[op.file])),
         Op::Fallocate(op) => once(When::Normal, files(&[op.file])),
+        Op::ChangeRanges(op) => once(When::Normal, files(&[op.file])),
         Op::CopyRange(op) => once(When::Normal, files(&[op.dst])),
         Op::Write(op) => once(When::Normal, files(&[op.file])),
     }
@@ -114,8 +115,14 @@ pub(crate) fn needs_gathered(op: &Op, is_holder: impl Fn(FileId) -> bool) -> Vec
 }
 
 /// Whether an operation gives a file a name, under which an application expects to find it after a sync.
-pub(crate) fn creates_name(op: &Op) -> bool {
+fn creates_name(op: &Op) -> bool {
     matches!(op, Op::Create(_) | Op::Mkdir(_) | Op::Mknod(_) | Op::Rename(_) | Op::Link(_) | Op::Symlink(_))
+}
+
+/// Whether an operation of the coordinator's own node is committed before its reply. A direct write stands in for one under a
+/// layout, which a fence of the coordinator would not undo.
+pub(crate) fn is_always_committed(op: &Op) -> bool {
+    creates_name(op) || matches!(op, Op::Write(write) if write.direct)
 }
 
 /// May an operation run again when the outcome of an earlier attempt is unknown? These store the same value in
@@ -136,6 +143,7 @@ pub(crate) fn is_idempotent(op: &Op) -> bool {
         Op::Setattr(op) => op.size.is_none(),
         Op::Setxattr(op) => lacks(op.flags, libc::XATTR_CREATE),
         Op::Fallocate(op) => lacks(op.mode, !libc::FALLOC_FL_KEEP_SIZE),
+        Op::ChangeRanges(op) => !op.discard,
         Op::Write(op) => !op.append,
         Op::Snapshot(op) => op.read_only,
         Op::CopyRange(_)

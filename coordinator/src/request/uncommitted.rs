@@ -62,8 +62,8 @@ impl Uncommitted {
 /// The coordinator's own node resends calls too, after a fence. Its writes and allocations are exempt, because each reader would
 /// sync the whole file for nothing: an append destroys no data, and the others are repeated even if they were committed.
 pub(crate) fn overwritten(op: &Op, changes: &Changes, is_own_node: bool) -> Vec<FileId> {
-    let writes_or_allocates =
-        matches!(op, Op::Write(_)) || matches!(op, Op::Fallocate(_)) && is_idempotent(op);
+    let writes_or_allocates = matches!(op, Op::Write(_))
+        || matches!(op, Op::Fallocate(_) | Op::ChangeRanges(_)) && is_idempotent(op);
     if is_own_node && writes_or_allocates {
         return Vec::new();
     }

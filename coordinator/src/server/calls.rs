@@ -4,7 +4,7 @@ use super::Coordinator;
 use crate::backing::{CallKey, is_device_error};
 use crate::operations::Locking;
 use crate::options::SessionRef;
-use crate::request::rules::{Changes, Rules, creates_name, reclaims, rules};
+use crate::request::rules::{Changes, Rules, is_always_committed, reclaims, rules};
 use crate::request::{Answer, Call, Done, Fail, overwritten};
 use crate::state::{CallRef, Change, Core, Waits, moved, session_key};
 use csv_proto::{ClientMessage, Pong, Reply, call, client_message, server_message};
@@ -111,7 +111,7 @@ impl Coordinator {
             Err(fail) => return self.answer(call, Err(fail), kept),
         };
         call.will_overwrite(&overwritten(&op, &changes, call.at.node == self.state.options.own_node));
-        let creates_name = creates_name(&op);
+        let is_always_committed = is_always_committed(&op);
         let result = self.perform(&call, op, when).await;
         if reclaims {
             self.state.lock().note_reclaim(call.at.node);
@@ -145,7 +145,7 @@ impl Coordinator {
             }
             Ok(Done::Answer(answer))
                 if call.at.node == self.state.options.own_node
-                    && (creates_name || self.durability.changes_guest_disk(&changes)) =>
+                    && (is_always_committed || self.durability.changes_guest_disk(&changes)) =>
             {
                 let done = Answer { is_durable: true, ..answer }.into();
                 answer_when_durable(call, &changes, done);

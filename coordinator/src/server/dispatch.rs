@@ -62,6 +62,7 @@ impl Coordinator {
             Op::Setxattr(op) => self.attributes.setxattr(call, op).await,
             Op::Removexattr(op) => self.attributes.removexattr(call, op).await,
             Op::Fallocate(op) => self.data.fallocate(call, op).await,
+            Op::ChangeRanges(op) => self.data.change_ranges(call, op).await,
             Op::Seek(op) => self.data.seek(op).await,
             Op::CopyRange(op) => self.data.copy_range(call, op).await,
             Op::Read(op) => self.data.read(op).await,

@@ -1,6 +1,7 @@
 //! Work on the files of a volume. It runs in `csvctl file-helper`, because csvd must never wait for a volume that it serves.
 
 pub mod backup;
+mod bulk;
 pub mod files;
 pub mod import;
 pub mod pace;

@@ -32,6 +32,7 @@ pub mod multipath;
 mod pending_writes;
 mod place;
 pub mod probe;
+pub mod ranges;
 pub mod repair_lock;
 pub mod reservation;
 mod ring;

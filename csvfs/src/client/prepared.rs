@@ -1,6 +1,7 @@
 //! Prepares a direct I/O for an io_uring, if a held layout allows it on one extent without any wait.
 
 use super::VolumeClient;
+use super::data::WRITTEN_ONCE_BYTES_MIN;
 use super::inode::preallocation::Ahead;
 use super::inode::{FileIo, Inode};
 use super::io::reach::Spot;
@@ -76,6 +77,11 @@ impl Preparer {
             return None;
         }
         self.segments.clear();
+        let needs_no_zeros = range.len() >= WRITTEN_ONCE_BYTES_MIN && self.client.path.is_coordinator();
+        if needs_no_zeros {
+            let outcome = inode.io.lock().cache.begin_write(range, FS_BLOCK_BYTES, &mut self.segments);
+            return self.place(inode, outcome);
+        }
         let (outcome, ahead) = {
             let FileIo { cache, prealloc, .. } = &mut *inode.io.lock();
             let outcome = cache.begin_write(range, FS_BLOCK_BYTES, &mut self.segments);

@@ -104,6 +104,7 @@ impl VolumeClient {
             let barred = |call: &proto::Call| match &call.op {
                 Some(Op::Write(op)) => self.bars_call(call, op.file),
                 Some(Op::Fallocate(op)) => self.bars_call(call, op.file),
+                Some(Op::ChangeRanges(op)) => self.bars_call(call, op.file),
                 Some(Op::CopyRange(op)) => self.bars_call(call, op.dst),
                 Some(Op::Setattr(op)) if op.size.is_some() => self.bars_call(call, op.file),
                 _ => false,

@@ -50,13 +50,18 @@ impl Forwarder {
 
     /// Handles `FUSE_INIT`. The kernel gets the reply unless it has had one from a previous csvfs.
     pub(super) fn initialize(&self, request: Vec<u8>) -> Result<()> {
-        let reply = Session::negotiate(self.fs.clone(), self.init.get_or_init(|| request))
+        let mut reply = Session::negotiate(self.fs.clone(), self.init.get_or_init(|| request))
             .context("FUSE handshake failed")?;
         self.device
             .validates_reads
             .store(handshake::validates_reads(&reply), std::sync::atomic::Ordering::Release);
         match handshake::answered(&self.device.restart_file, &reply, self.device.goes_on()) {
             Ok(true) => {
+                // The restart state file keeps fuser's own reply. More pages do not make any request larger.
+                match super::pages_limit::raise() {
+                    Ok(pages) => handshake::set_max_pages(&mut reply, pages),
+                    Err(error) => tracing::info!(%error, "1 MiB writes from unaligned buffers will be split"),
+                }
                 self.device.send_raw(&reply);
                 if let Err(error) = super::readahead::raise(&self.client.mount_point.path()) {
                     tracing::info!(%error, "cannot raise the readahead, so large cached reads are slower");

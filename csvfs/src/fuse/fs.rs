@@ -11,10 +11,12 @@ use crate::client::cache::attrs::{attr_of, with_own_writes};
 use crate::client::cache::delegations::Offer;
 use crate::client::cache::meta::InDir;
 use crate::client::channel::{Caller, check};
+use crate::client::data::WRITTEN_ONCE_BYTES_MIN;
 use crate::client::data::WriteAt;
 use crate::client::data::sparse::{DISCARD_MODE, Sparse};
 use crate::client::data::trim::trim;
 use crate::client::inode::{Inode, ROOT};
+use csv_lun::ranges::Change;
 use csv_proto as proto;
 use csv_types::{ByteRange, FileId};
 use fuser::{
@@ -136,6 +138,44 @@ impl CsvFs {
         }
         known.insert(ino.0, space);
         Ok(space)
+    }
+
+    /// See [`csv_lun::ranges`].
+    fn change_ranges(&self, request: &Request, ino: INodeNo, fh: FileHandle, argument: &[u8]) -> Res<()> {
+        let (client, inode) = (&self.client, self.inode(ino)?);
+        let (change, mut ranges) = csv_lun::ranges::parse(argument).ok_or(Errno::INVAL)?;
+        let discard = change == Change::Discard;
+        if client.files.flags(fh.0).is_none_or(|flags| flags & libc::O_ACCMODE.cast_unsigned() == 0) {
+            return Err(Errno::BADF);
+        }
+        if discard && request.uid() != Some(0) {
+            return Err(Errno::PERM);
+        }
+        let writes_through_file =
+            client.path.is_coordinator() || client.modes.kind() == csv_types::ModeKind::FsRedirected;
+        if change == Change::Announce && writes_through_file {
+            ranges.retain(|range| range.len() < WRITTEN_ONCE_BYTES_MIN);
+        }
+        ranges.dedup_by(|next, last| {
+            let is_joined = next.start == last.end;
+            last.end = if is_joined { next.end } else { last.end };
+            is_joined
+        });
+        if ranges.is_empty() {
+            return Ok(());
+        }
+        let who = self.writer(request, Some(fh), &inode)?;
+        if inode.io.lock().has_new_size() {
+            client.syncer.commit(who, &inode)?;
+        }
+        let ranges = ranges.iter().map(|range| proto::Range { start: range.start, end: range.end }).collect();
+        let op = proto::ChangeRanges { file: Some(inode.file.into()), ranges, discard };
+        let outcome = self.change_data(request, who, &inode, Op::ChangeRanges(op));
+        // Unlike for fallocate(2), the kernel does not know that data has changed.
+        if discard {
+            client.cached_pages.lease_broken(&inode);
+        }
+        outcome.map(drop)
     }
 
     fn call_attr(&self, who: Caller, op: Op) -> Res<proto::Attr> {
@@ -446,12 +486,12 @@ impl Filesystem for CsvFs {
         answer!(reply, outcome, offset => reply.offset(offset.cast_signed()));
     }
 
-    /// Only fstrim(8) and whoever attaches a disk are understood. The kernel copies their argument in and out.
+    /// Only fstrim(8), bulk copies and whoever attaches a disk are understood. The kernel copies their argument in and out.
     fn ioctl(
         &self,
         request: &Request,
         ino: INodeNo,
-        _fh: FileHandle,
+        fh: FileHandle,
         _flags: IoctlFlags,
         cmd: u32,
         in_data: &[u8],
@@ -470,6 +510,9 @@ impl Filesystem for CsvFs {
                 offer.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
             });
             return answer!(reply, offer, offer => reply.ioctl(0, &offer.to_bytes()));
+        }
+        if cmd == csv_lun::ranges::OPCODE {
+            return answer!(reply, self.change_ranges(request, ino, fh, in_data), _ => reply.ioctl(0, &[]));
         }
         if cmd == csv_lun::disk::LOSS_OPCODE {
             let is_lost = self.inode(ino).map(|inode| self.client.syncer.has_guest_lost(&inode));

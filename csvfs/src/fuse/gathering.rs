@@ -189,7 +189,9 @@ fn is_unaffected(opcode: u32, body: &[u8]) -> bool {
         | abi::SETLKW
         | abi::STATFS
         | abi::FORGET => true,
-        abi::IOCTL => abi::ioctl_command(body) != Some(csv_lun::disk::OPCODE),
+        abi::IOCTL => {
+            !matches!(abi::ioctl_command(body), Some(csv_lun::disk::OPCODE | csv_lun::ranges::OPCODE))
+        }
         _ => false,
     }
 }

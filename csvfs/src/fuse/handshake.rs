@@ -54,6 +54,13 @@ pub(super) fn validates_reads(reply: &[u8]) -> bool {
     })
 }
 
+/// Changes `max_pages` in a reply to `FUSE_INIT`. fuser derives it from `max_write`.
+pub(super) fn set_max_pages(reply: &mut [u8], pages: u16) {
+    if let Some(field) = reply.get_mut(abi::OUT_HEADER_BYTES + 28..).and_then(<[u8]>::first_chunk_mut) {
+        *field = pages.to_ne_bytes();
+    }
+}
+
 /// Every request is answered, and no more are taken.
 pub(super) fn is_quiet(restart_file: &RestartFile) {
     restart_file.put(QUIET, value([1]));

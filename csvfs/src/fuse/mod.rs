@@ -26,6 +26,7 @@ pub(crate) mod locks;
 pub(crate) mod meta;
 mod moved_dirs;
 mod opens;
+mod pages_limit;
 mod prefault;
 mod readahead;
 mod redirect;

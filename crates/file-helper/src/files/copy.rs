@@ -2,8 +2,11 @@
 
 use super::volume::{At, Volume, VolumePath, entry_metadata, open_beneath};
 use super::{IO_BYTES, Result};
+use crate::bulk::{self, Batch};
 use csv_api_client::model::Problem;
 use csv_layout::UNIT_BYTES;
+use csv_lun::BufPool;
+use csv_types::ByteRange;
 use csv_vm::attributes::Attributes;
 use csv_vm::files::DEFINITION_BYTES_MAX;
 use std::path::{Path, PathBuf};
@@ -49,30 +52,40 @@ pub(super) fn file(
         if std::mem::replace(&mut reported, percent) == percent { Ok(()) } else { report(percent) }
     };
     create(to, path, &original, |copy| {
-        data(&original, copy, size, copied).and_then(|()| version.check(&original))
+        data(&original, copy, (size, bulk::BATCH_BYTES), copied).and_then(|()| version.check(&original))
     })
 }
 
-/// Copies all but the holes. `copied` gets the end and the length of each piece.
+/// Copies all but the holes, in batches of about `batch_bytes`. `copied` gets the end and the length of each batch.
 pub(super) fn data(
     original: &File,
     copy: &File,
-    size: u64,
+    (size, batch_bytes): (u64, u64),
     mut copied: impl FnMut(u64, u64) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut buffer = vec![0; IO_BYTES];
-    let mut at = 0;
+    copy.set_len(size)?;
+    let buffers = BufPool::new();
+    let mut write = |batch: Batch| {
+        batch.write(copy, |index| {
+            let piece = batch.pieces()[index];
+            let mut buffer = buffers.get(bulk::length(piece));
+            original.read_exact_at(&mut buffer, piece.start)?;
+            copy.write_all_at(&buffer, piece.start)
+        })?;
+        batch.pieces().last().map_or(Ok(()), |last| copied(last.end, batch.bytes()))
+    };
+    let (mut batch, mut at) = (Batch::default(), 0);
     while let Some(start) = next_data(original, at)?.filter(|start| *start < size) {
         let end = rustix::fs::seek(original, SeekFrom::Hole(start))?.min(size);
-        for offset in (start..end).step_by(IO_BYTES) {
-            let piece = &mut buffer[..usize::try_from(end - offset).unwrap_or(IO_BYTES).min(IO_BYTES)];
-            original.read_exact_at(piece, offset)?;
-            copy.write_all_at(piece, offset)?;
-            copied(offset + piece.len() as u64, piece.len() as u64)?;
+        for piece in bulk::pieces(ByteRange::new(start, end)) {
+            batch.add(piece);
+            if batch.is_full(batch_bytes) {
+                write(std::mem::take(&mut batch))?;
+            }
         }
         at = end.max(start + 1);
     }
-    copy.set_len(size)
+    write(batch)
 }
 
 pub(crate) fn next_data(file: &File, from: u64) -> io::Result<Option<u64>> {

@@ -73,13 +73,15 @@ impl Partial {
     /// Writes until `data` ends. A failed write or sync leaves the record at the last checkpoint.
     fn receive(&mut self, mut data: impl Read, path: &VolumePath) -> Result<()> {
         let (mut offset, size_bytes) = (self.record.durable_bytes, self.record.upload.size_bytes);
-        let mut buffer = Vec::with_capacity(IO_BYTES);
+        let mut buffer = csv_lun::AlignedBuf::new(IO_BYTES);
         loop {
             // Only the first write after a resume is unaligned.
             let wanted = IO_BYTES as u64 - offset % IO_BYTES as u64;
-            buffer.clear();
-            let count =
-                data.by_ref().take(wanted).read_to_end(&mut buffer).map_err(Problem::internal)? as u64;
+            let (mut piece, mut filled) = (data.by_ref().take(wanted), 0);
+            while let len @ 1.. = piece.read(&mut buffer[filled..]).map_err(Problem::internal)? {
+                filled += len;
+            }
+            let count = filled as u64;
             if count == 0 {
                 return self.checkpoint(offset).at(path);
             }
@@ -91,7 +93,7 @@ impl Partial {
                     "Discard this upload, and start one with the right size.",
                 ));
             }
-            self.file.write_all_at(&buffer, offset).at(path)?;
+            self.file.write_all_at(&buffer[..filled], offset).at(path)?;
             offset += count;
             if offset - self.record.durable_bytes >= CHECKPOINT_BYTES {
                 self.checkpoint(offset).at(path)?;

@@ -1,6 +1,7 @@
 //! The file operations behind changes and moves of a VM's disks.
 
 use super::copy;
+use crate::bulk::BATCH_BYTES;
 use crate::import::qemu_img::parse_percent;
 use anyhow::{Context, Error, Result, bail, ensure};
 use csv_api_client::model::{DiskKind, VmDisk};
@@ -278,7 +279,10 @@ impl Work<'_> {
             flatten(plan, mibps, &mut progress)?;
         } else {
             let (began, size, mut copied) = (Instant::now(), before.len(), 0);
-            copy::data(&source, &target, size, |end, bytes| {
+            // A limited rate stays even, and a cancellation is noticed soon.
+            let batch_bytes =
+                if mibps == 0 { BATCH_BYTES } else { BATCH_BYTES.min(mibps.saturating_mul(1 << 20) / 8) };
+            copy::data(&source, &target, (size, batch_bytes), |end, bytes| {
                 copied += bytes;
                 let due = Duration::from_millis((copied * 1000).checked_div(mibps << 20).unwrap_or(0));
                 std::thread::sleep(due.saturating_sub(began.elapsed()));

@@ -3,12 +3,7 @@
 use super::{Location, Partial};
 use anyhow::{Context, ensure};
 use csv_types::FS_BLOCK_BYTES;
-use std::fs::File;
-use std::io::Write;
 use std::path::Path;
-
-/// Zeros are written in pieces of so many bytes.
-const PIECE_BYTES: u64 = 1 << 20;
 
 /// The image gets its name when it is complete. `show` gets the progress in percent, and aborts with an error.
 pub fn create(
@@ -24,7 +19,7 @@ pub fn create(
     } else if sparse {
         partial.file().set_len(bytes)?;
     } else {
-        allocate(partial.file(), bytes, show)?;
+        crate::bulk::allocate(partial.file(), bytes, show)?;
     }
     partial.file().sync_all()?;
     partial.publish()
@@ -42,21 +37,10 @@ fn format_qcow2(path: &Path, bytes: u64, sparse: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Space is taken at once, so that it lies in few pieces. Then it is written: until then each first write costs a commit of the journal.
-fn allocate(mut file: &File, bytes: u64, show: impl Fn(u8) -> std::io::Result<()>) -> std::io::Result<()> {
-    rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
-    let mut zeros = Vec::new();
-    for done in (0..bytes.div_ceil(PIECE_BYTES)).map(|piece| piece * PIECE_BYTES) {
-        show(u8::try_from(done * 100 / bytes).unwrap_or(100))?;
-        zeros.resize(usize::try_from(PIECE_BYTES.min(bytes - done)).map_err(std::io::Error::other)?, 0);
-        file.write_all(&zeros)?;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bulk::PIECE_BYTES;
     use std::io::ErrorKind;
     use std::os::unix::fs::MetadataExt as _;
 

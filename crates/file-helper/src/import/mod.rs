@@ -28,7 +28,6 @@ use serde::{Deserialize, Serialize};
 use source::Source;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 
 #[derive(Debug)]
 pub struct Import {
@@ -105,14 +104,18 @@ impl Import {
         announce(report, Step::Allocating, None)?;
         let allocated = if is_qcow2 {
             qemu_img.create_qcow2(size_bytes, self.sparse)
+        } else if self.sparse {
+            file.set_len(size_bytes)?;
+            qemu_img.small_extents(source.top(), |extents| crate::bulk::announce(file, extents.into_iter()))
         } else {
-            allocate_raw(file, size_bytes, self.sparse).map_err(Into::into)
+            let show = |percent| report(Progress { step: Step::Allocating, percent: Some(percent) });
+            crate::bulk::allocate(file, size_bytes, show).map_err(Into::into)
         };
         allocated.with_context(|| {
             format!("cannot allocate {} (check the free space with `df`)", indicatif::BinaryBytes(size_bytes))
         })?;
-        // The first write to a block that is only allocated costs a journal commit, so a raw image gets its zeros now.
-        qemu_img.convert(source.top(), format, !self.sparse && !is_qcow2)?;
+        // A growing qcow2 image would store its clusters in the order of the writes.
+        qemu_img.convert(source.top(), format, !(is_qcow2 && self.sparse))?;
 
         announce(report, Step::Flushing, None)?;
         file.sync_all().context("cannot flush the new image")?;
@@ -130,14 +133,4 @@ impl Import {
             size_bytes,
         })
     }
-}
-
-fn allocate_raw(file: &File, size_bytes: u64, sparse: bool) -> io::Result<()> {
-    if sparse {
-        return file.set_len(size_bytes);
-    }
-    rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, size_bytes)?;
-    // qemu-img does not write the padding after the end of the source.
-    let block = vec![0; usize::try_from(FS_BLOCK_BYTES).map_err(io::Error::other)?];
-    file.write_all_at(&block, size_bytes - FS_BLOCK_BYTES)
 }

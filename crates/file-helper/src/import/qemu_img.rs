@@ -2,8 +2,10 @@
 
 use super::sandbox::{PROGRAM, TARGET};
 use super::{Report, Step, announce};
+use crate::bulk::PIECE_BYTES;
 use anyhow::{Context, bail, ensure};
 use csv_api_client::model::ImageFormat;
+use csv_types::ByteRange;
 use rustix::process::{Resource, Rlimit, Signal};
 use serde::Deserialize;
 use serde_json::json;
@@ -11,13 +13,16 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::time::Duration;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::time::{Duration, Instant};
 
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 /// An image controls how much qemu-img allocates and prints.
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 const OUTPUT_BYTES_MAX: u64 = 16 << 20;
+/// About seven million extents. The rest of a longer map is only written more slowly.
+const MAP_BYTES_MAX: u64 = 1 << 30;
+const PIECES_MAX: usize = 4096;
 const ERROR_BYTES_MAX: u64 = 2048;
 /// `qemu-img check` found only unused clusters, which do not affect the data.
 const CHECK_LEAKS: i32 = 3;
@@ -65,6 +70,15 @@ pub(super) struct Extent {
     pub(super) filename: String,
     /// Absent for a flat extent.
     pub(super) cluster_size: Option<u64>,
+}
+
+/// An element of `qemu-img map`.
+#[derive(Debug, Deserialize)]
+struct Mapped {
+    start: u64,
+    length: u64,
+    data: bool,
+    zero: bool,
 }
 
 pub(super) struct QemuImg<'a> {
@@ -136,10 +150,44 @@ impl QemuImg<'_> {
         self.run(Step::Allocating, create.arg(size_bytes.to_string()))?.check().map(drop)
     }
 
+    /// Passes the isolated extents of data that have at most one piece to `found`, in ascending batches. A larger extent may be
+    /// mostly zeros, which must not take space in the target.
+    pub(super) fn small_extents(
+        &self,
+        image: &Image,
+        mut found: impl FnMut(Vec<ByteRange>),
+    ) -> anyhow::Result<()> {
+        let (mut run, mut batch) = (ByteRange::new(0, 0), Vec::new());
+        let mut add = |data: ByteRange| {
+            if data.start == run.end {
+                return run.end = data.end;
+            }
+            batch.extend(Some(std::mem::replace(&mut run, data)).filter(|ended| ended.len() < PIECE_BYTES));
+            if batch.len() == csv_lun::ranges::RANGES_MAX || data.is_empty() {
+                found(std::mem::take(&mut batch));
+            }
+        };
+        let mut map = command(&["map", "--output=json", "-f"]);
+        map.args(arguments(&image.path, image.format));
+        // The array has one element per line.
+        let read = |line: Vec<u8>| {
+            let start = line.iter().position(|byte| *byte == b'{').unwrap_or(0);
+            let entry = serde_json::Deserializer::from_slice(&line[start..]).into_iter::<Mapped>().next();
+            if let Some(Ok(Mapped { start, length, data: true, zero: false })) = entry {
+                add(ByteRange::at(start, length));
+            }
+        };
+        // The conversion reports what is wrong with the image.
+        let _status = self.stream(Step::Allocating, &mut map, (b'\n', MAP_BYTES_MAX), read)?;
+        add(ByteRange::new(u64::MAX, u64::MAX));
+        Ok(())
+    }
+
     /// The target exists and reads as zeros.
-    pub(super) fn convert(&self, image: &Image, to: ImageFormat, write_zeros: bool) -> anyhow::Result<()> {
-        let mut convert = command(&["convert", "-p", "-n", "-t", "writeback", "-O", &to.to_string()]);
-        convert.args(if write_zeros { &["-S", "0"][..] } else { &["--target-is-zero"] });
+    pub(super) fn convert(&self, image: &Image, to: ImageFormat, in_any_order: bool) -> anyhow::Result<()> {
+        let mut convert =
+            command(&["convert", "-p", "-n", "--target-is-zero", "-t", "writeback", "-O", &to.to_string()]);
+        convert.args(if in_any_order { &["-W", "-m", "16"][..] } else { &[] });
         convert.arg("-f").args(arguments(&image.path, image.format)).arg(TARGET);
         self.run(Step::Converting, &mut convert)?.check().map(drop).context("the conversion failed")
     }
@@ -159,40 +207,66 @@ impl QemuImg<'_> {
 
     /// Fails if the import is aborted, but not if qemu-img fails.
     fn run(&self, step: Step, command: &mut Command) -> anyhow::Result<Output> {
+        let mut stdout = Vec::new();
+        // A progress line ends with a carriage return.
+        let output = self.stream(step, command, (b'\r', OUTPUT_BYTES_MAX), |piece| stdout.extend(piece))?;
+        Ok(Output { stdout, ..output })
+    }
+
+    /// As `run`, but `read` gets the output, in pieces that end with `end`.
+    fn stream(
+        &self,
+        step: Step,
+        command: &mut Command,
+        (end, bytes_max): (u8, u64),
+        read: impl FnMut(Vec<u8>),
+    ) -> anyhow::Result<Output> {
         announce(self.report, step, None)?;
         let mut child = command.spawn().context("cannot run qemu-img in its sandbox")?;
         let (stdout, mut stderr) =
             child.stdout.take().zip(child.stderr.take()).context("qemu-img has no pipes")?;
         std::thread::scope(|scope| {
-            let (sender, pieces) = channel();
-            // A progress line ends with a carriage return.
-            let lines = BufReader::new(stdout.take(OUTPUT_BYTES_MAX)).split(b'\r');
+            let (sender, pieces) = sync_channel(PIECES_MAX);
+            let lines = BufReader::new(stdout.take(bytes_max)).split(end);
             scope.spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
             let errors = scope.spawn(move || {
                 let mut start = Vec::new();
                 stderr.by_ref().take(ERROR_BYTES_MAX).read_to_end(&mut start)?;
                 io::copy(&mut stderr, &mut io::sink()).map(|_| start)
             });
-            let stdout = self.follow(step, &pieces).inspect_err(|_| drop(child.kill()));
+            let followed = self.follow(step, pieces, read).inspect_err(|_| drop(child.kill()));
             let status = child.wait()?;
             let stderr = errors.join().ok().and_then(Result::ok).unwrap_or_default();
-            Ok(Output { status, stdout: stdout?, stderr: String::from_utf8_lossy(&stderr).into_owned() })
+            followed.map(|()| Output {
+                status,
+                stdout: Vec::new(),
+                stderr: String::from_utf8_lossy(&stderr).into_owned(),
+            })
         })
     }
 
-    /// Reports the progress until the output ends, and returns the rest of the output.
-    fn follow(&self, step: Step, pieces: &Receiver<Vec<u8>>) -> anyhow::Result<Vec<u8>> {
-        let (mut output, mut percent) = (Vec::new(), None);
+    /// Reports the progress until the output ends, and passes the rest of the output on.
+    fn follow(
+        &self,
+        step: Step,
+        pieces: Receiver<Vec<u8>>,
+        mut read: impl FnMut(Vec<u8>),
+    ) -> anyhow::Result<()> {
+        let (mut percent, mut reported) = (None, Instant::now());
         loop {
-            match pieces.recv_timeout(REPORT_EVERY) {
+            let before = percent;
+            match pieces.recv_timeout(REPORT_EVERY.saturating_sub(reported.elapsed())) {
                 Ok(piece) => match parse_percent(&piece) {
-                    None => output.extend(piece),
+                    None => read(piece),
                     new => percent = new,
                 },
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return Ok(output),
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
-            announce(self.report, step, percent)?;
+            if percent != before || reported.elapsed() >= REPORT_EVERY {
+                announce(self.report, step, percent)?;
+                reported = Instant::now();
+            }
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod digest;
 mod link;
+mod pending;
 #[cfg(test)]
 mod random_streams;
 mod receive;

@@ -10,21 +10,22 @@
 //! The stream is not trusted. The decoder confines its names to `tree`, and what could grant privileges needs the
 //! administrator's consent.
 
+use super::pending::Pending;
 use super::{Description, Token};
 use anyhow::{Context as _, Result, bail, ensure};
 use csv_api_client::model::SnapshotOrigin;
 use csv_ondisk::stream::{Content, Decoder, Entry, Frame, HEAD_BYTES, PREAMBLE, Position, check_preamble};
+use csv_types::ByteRange;
 use csv_types::snapshot::FULL_PERCENT;
 use rustix::fs::{
-    AtFlags, CWD, FallocateFlags, FlockOperation, Mode, OFlags, ResolveFlags, Timespec, Timestamps,
-    XattrFlags,
+    AtFlags, CWD, FlockOperation, Mode, OFlags, ResolveFlags, Timespec, Timestamps, XattrFlags,
 };
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
@@ -33,8 +34,6 @@ pub(crate) const DIRECTORY: &str = ".csv-receive";
 const CHECKPOINT_BYTES: u64 = 256 << 20;
 /// Free space is checked after this much data, so that a transfer cannot fill the volume under its VMs.
 const SPACE_CHECK_BYTES: usize = 8 << 20;
-/// One call frees at most this much, so that its time does not depend on the size of the file.
-const PUNCH_BYTES: u64 = 64 << 20;
 
 /// The unfinished transfers of a volume.
 #[derive(Debug)]
@@ -182,6 +181,8 @@ impl<R: Read> Receiver<R> {
             token: self.token,
             entries: Vec::new(),
             open: None,
+            pending: Pending::default(),
+            pending_until: None,
             unsynced: 0,
         };
         let (mut is_built, mut unchecked) = (false, 0);
@@ -258,6 +259,9 @@ struct Stage {
     entries: Vec<(Entry, PathBuf)>,
     /// The file that is being written, and its index.
     open: Option<(u32, File)>,
+    /// Frames for that file, and the position after them.
+    pending: Pending,
+    pending_until: Option<Position>,
     unsynced: u64,
 }
 
@@ -335,9 +339,9 @@ impl Stage {
     /// Returns true after the last frame.
     fn apply(&mut self, frame: Frame<'_>, reached: Position) -> Result<bool> {
         match frame {
-            Frame::Hole(at, len) => punch(self.file(at.entry)?, at.offset, at.offset + len)?,
+            Frame::Hole(at, len) => self.pending_for(at.entry)?.add_hole(ByteRange::at(at.offset, len)),
             Frame::Data(at, data) => {
-                self.file(at.entry)?.write_all_at(data, at.offset).context("cannot write to the volume")?;
+                self.pending_for(at.entry)?.add_data(at.offset, data);
                 self.unsynced += data.len() as u64;
             }
             Frame::End => {
@@ -350,23 +354,34 @@ impl Stage {
             }
             Frame::Begin { .. } | Frame::Entry(_) => bail!("a frame is out of order"),
         }
-        self.token.position = reached;
+        self.pending_until = Some(reached);
         if self.unsynced >= CHECKPOINT_BYTES {
             self.checkpoint()?;
+        } else if self.pending.is_full() {
+            self.apply_pending()?;
         }
         Ok(false)
     }
 
-    fn file(&mut self, entry: u32) -> Result<&File> {
+    fn pending_for(&mut self, entry: u32) -> Result<&mut Pending> {
         if self.open.as_ref().is_none_or(|(index, _)| *index != entry) {
             self.sync()?;
             self.open = Some((entry, File::options().write(true).open(self.in_tree(self.path_of(entry)))?));
         }
-        self.open.as_ref().map(|(_, file)| file).context("no file is open")
+        Ok(&mut self.pending)
+    }
+
+    fn apply_pending(&mut self) -> Result<()> {
+        if let Some(((_, file), reached)) = self.open.as_ref().zip(self.pending_until.take()) {
+            self.pending.apply(file).context("cannot write to the volume")?;
+            self.token.position = reached;
+        }
+        Ok(())
     }
 
     /// A lost write is reported only once, so the position falls back to the last checkpoint.
     fn sync(&mut self) -> Result<()> {
+        self.apply_pending()?;
         let synced = self.open.as_ref().map_or(Ok(()), |(_, file)| file.sync_all());
         if synced.is_err() {
             self.token.position = read_token(&self.dir).map(|kept| kept.position).unwrap_or_default();
@@ -379,18 +394,6 @@ impl Stage {
         self.unsynced = 0;
         write_durably(&self.dir.join("progress"), self.token.to_string().as_bytes())
     }
-}
-
-fn punch(file: &File, mut at: u64, end: u64) -> Result<()> {
-    while at < end {
-        let len = PUNCH_BYTES.min(end - at);
-        rustix::fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, len)?;
-        at += len;
-        if at < end {
-            at = crate::files::next_data(file, at)?.unwrap_or(end);
-        }
-    }
-    Ok(())
 }
 
 fn write_durably(path: &Path, bytes: &[u8]) -> Result<()> {
@@ -430,23 +433,4 @@ fn set_attributes(path: &Path, entry: &Entry) -> Result<()> {
     let time = Timespec { tv_sec: entry.modified.0, tv_nsec: entry.modified.1.into() };
     let times = Timestamps { last_access: time, last_modification: time };
     Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_long_hole_is_punched_in_steps_and_only_in_its_range() {
-        let (file, end) = (tempfile::tempfile().unwrap(), 1000 * PUNCH_BYTES);
-        let offsets = [0, 1, PUNCH_BYTES + 1, 7 * PUNCH_BYTES, end - 1, end];
-        offsets.iter().for_each(|at| file.write_all_at(&[7], *at).unwrap());
-        punch(&file, 1, end).unwrap();
-        let read = |at| {
-            let mut byte = [9];
-            file.read_exact_at(&mut byte, at).unwrap();
-            byte[0]
-        };
-        assert_eq!(offsets.map(read), [7, 0, 0, 0, 0, 7]);
-    }
 }

@@ -339,6 +339,12 @@ pub(crate) fn loss_request(file: BorrowedFd<'_>) -> io::Result<u32> {
     Ok(word)
 }
 
+/// Sends a request of [`crate::ranges`] to the csvfs of a file.
+pub(crate) fn ranges_request(file: BorrowedFd<'_>, argument: &mut crate::ranges::Argument) -> io::Result<()> {
+    // SAFETY: the request's number has the size of this argument.
+    unsafe { ioctl(file, crate::ranges::OPCODE.into(), &raw mut *argument) }.map(drop)
+}
+
 /// Attaches a file to a loop device, for as long as that is open. With `direct_block_bytes` it has blocks of that size, and its I/O
 /// goes past the page cache, many at a time.
 ///

@@ -245,6 +245,7 @@ fn kind_of(op: &Op) -> Option<(u64, u64)> {
         | Op::MapFile(_)
         | Op::RedirectRight(_)
         | Op::Snapshot(_)
+        | Op::ChangeRanges(_)
         | Op::Trim(_) => return None,
     };
     Some((kind, 0))

@@ -122,6 +122,7 @@ fn changes_metadata(op: &Op) -> bool {
         op,
         Op::Write(_)
             | Op::Fallocate(_)
+            | Op::ChangeRanges(_)
             | Op::CopyRange(_)
             | Op::Open(_)
             | Op::Setattr(proto::SetAttr { size: Some(_), .. })

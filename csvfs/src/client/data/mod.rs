@@ -45,6 +45,9 @@ const COLLISION_CHECK: Duration = Duration::from_millis(100);
 /// A write up to this size into space that is not granted goes along with the request, in bytes.
 const SMALL_WRITE_MAX: usize = 64 << 10;
 
+/// From this size on, a first write on the coordinator costs less with a commit of its own than with zeros.
+pub(crate) const WRITTEN_ONCE_BYTES_MIN: u64 = 1 << 20;
+
 /// A write as FUSE asks for it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WriteAt<'a> {

@@ -1,6 +1,8 @@
 //! Writing.
 
-use super::{COLLISION_CHECK, IO_BYTES_MAX, ROUNDS_MAX, SMALL_WRITE_MAX, Services, WriteAt};
+use super::{
+    COLLISION_CHECK, IO_BYTES_MAX, ROUNDS_MAX, SMALL_WRITE_MAX, Services, WRITTEN_ONCE_BYTES_MIN, WriteAt,
+};
 use crate::client::cache::attrs::{Attributes, attr_of, knows_better, leased_attr};
 use crate::client::cache::delegations::{Delegations, Ticket, allows_gathering, is_small};
 use crate::client::cache::kernel::KernelCache;
@@ -194,6 +196,10 @@ impl Writer {
         write: WriteAt<'_>,
     ) -> Result<Step<()>, Errno> {
         let whole = range.is_aligned(FS_BLOCK_BYTES);
+        if self.is_written_once(inode, range, write) {
+            self.layouts.return_early(inode, range);
+            return self.send_write(caller, inode, write, true).map(Step::Done);
+        }
         let (small, extend, is_in_run) = {
             let mut io = inode.io.lock();
             let extend = range.end > io.known_size;
@@ -217,6 +223,18 @@ impl Writer {
         let request = || self.layouts.get_layout(caller, inode, Need { extend, ..Need::new(range, access) });
         if extend || is_in_run { self.layouts.get_space(caller, inode, request) } else { request() }?;
         Ok(Step::Again)
+    }
+
+    /// On the coordinator, data goes through its file anyway. A large first write therefore needs no zeros before it.
+    fn is_written_once(&self, inode: &Inode, range: ByteRange, write: WriteAt<'_>) -> bool {
+        let has_hole = |owner: Arc<csv_coordinator::Coordinator>| {
+            let map = owner.fs().space().map(inode.file, range);
+            map.is_ok_and(|extents| extents.iter().any(|extent| extent.lun_offset.is_none()))
+        };
+        range.len() >= WRITTEN_ONCE_BYTES_MIN
+            && range.is_aligned(FS_BLOCK_BYTES)
+            && !write.append
+            && self.path.reach.owner().is_some_and(has_hole)
     }
 
     /// Decides only how space is allocated, so a wrong answer costs some space or some fragmentation. Proxmox VE turns QEMU's locks
@@ -301,13 +319,31 @@ impl Writer {
         inode: &Arc<Inode>,
         write: WriteAt<'_>,
     ) -> Result<(), Errno> {
+        self.send_write(caller, inode, write, false)
+    }
+
+    fn send_write(
+        &self,
+        caller: Caller,
+        inode: &Arc<Inode>,
+        write: WriteAt<'_>,
+        direct: bool,
+    ) -> Result<(), Errno> {
         let mut done = 0;
         for piece in write.data.chunks(IO_BYTES_MAX) {
             let ticket = self.delegation_ticket(caller, inode, write);
+            let data = if direct {
+                let mut aligned = self.blocks.bufs.get(piece.len());
+                aligned.copy_from_slice(piece);
+                bytes::Bytes::from_owner(aligned)
+            } else {
+                bytes::Bytes::copy_from_slice(piece)
+            };
             let op = Op::Write(proto::Write {
                 file: Some(inode.file.into()),
                 offset: write.offset + done,
-                data: bytes::Bytes::copy_from_slice(piece),
+                data,
+                direct,
                 append: write.append,
                 kill_suidgid: write.kill_setid,
                 delegate_to: ticket.map_or(0, |_| caller.handle),
