@@ -44,6 +44,7 @@ mod projects;
 mod reflink;
 mod replay;
 mod reserve;
+mod shared_commit;
 mod size;
 mod space;
 mod spares;
@@ -112,6 +113,7 @@ pub struct BackingFs {
     orphans: Mutex<OrphanSet>,
     intents: intent_log::IntentLog,
     name_changes: name_changes::NameChanges,
+    allocation_commit: shared_commit::SharedCommit,
     /// FALLOC_FL_WRITE_ZEROES was refused once: this kernel, file system or device cannot.
     no_write_zeroes: AtomicBool,
     zeroed: Mutex<zeroed::Store>,

@@ -212,6 +212,7 @@ impl BackingFs {
             orphans: Mutex::new(OrphanSet::default()),
             intents: super::intent_log::IntentLog::default(),
             name_changes: super::name_changes::NameChanges::default(),
+            allocation_commit: super::shared_commit::SharedCommit::default(),
             no_write_zeroes: AtomicBool::new(false),
             zeroed: Mutex::default(),
             reflink,

@@ -188,9 +188,19 @@ impl Space<'_> {
                 filled
             })?;
         }
-        self.fs.latch.pass(rustix::fs::fsync(&fd))?;
+        self.fs.latch.pass(sys::write_back(&fd, sys::WriteBack::Finish).map_err(errno))?;
+        self.commit_allocation(&fd)?;
         self.fs.is_journaled(file);
         Ok(())
+    }
+
+    /// Makes the allocation of a file durable, whose pages are written.
+    fn commit_allocation(&self, fd: &OwnedFd) -> Result<()> {
+        match self.fs.alive {
+            Some(_) => self.fs.allocation_commit.join(|| self.fs.commit()),
+            // Without that file, a commit would write the data of all files.
+            None => self.fs.latch.pass(rustix::fs::fsync(fd)),
+        }
     }
 
     /// As [`BackingFs::make_written`], for several disjoint ranges of whole blocks inside the file, with one commit.
@@ -225,9 +235,10 @@ impl Space<'_> {
             Err(Errno::NOSPC) => return Err(Errno::NOSPC),
             other => self.fs.latch.pass(other)?,
         }
-        self.fs.drop_cache(file)?;
+        self.commit_allocation(&fd)?;
+        rustix::fs::fadvise(&fd, 0, None, rustix::fs::Advice::DontNeed)?;
         self.fs.is_journaled(file);
-        Ok(())
+        self.fs.make_grantable(file)
     }
 
     /// Allocates the holes in ranges inside the file as unwritten space. They still read as zeros and no block moves, so this needs

@@ -103,9 +103,23 @@ fn create(target: &Path, size: u64, backing: Option<&Path>) -> Result<()> {
 
 fn convert(source: &Path, target: &Path, size: u64, report: Report<'_>) -> Result<()> {
     create(target, size, None)?;
-    let mut command =
-        qemu_img(&["convert", "-p", "-W", "-n", "--target-is-zero", "-f", "raw", "-O", "qcow2"]);
+    let mut command = qemu_img(&[
+        "convert",
+        "-p",
+        "-W",
+        "-n",
+        "--target-is-zero",
+        "-T",
+        "none",
+        "-f",
+        "raw",
+        "-O",
+        "qcow2",
+    ]);
+    let written = open_regular(target)?;
     run(command.arg(source).arg(unlocked(target)), b'\r', |line| {
+        // The target stores what has been copied while the rest is read.
+        let _reported_by_the_sync = csv_lun::sys::write_back(&written, csv_lun::sys::WriteBack::Begin);
         Ok(parse_percent(line).map_or(Ok(()), report)?)
     })
 }

@@ -103,25 +103,29 @@ impl Import {
 
         announce(report, Step::Allocating, None)?;
         let allocated = if is_qcow2 {
-            qemu_img.create_qcow2(size_bytes, self.sparse)
+            qemu_img.create_qcow2(size_bytes, self.sparse).map(|()| !self.sparse)
         } else if self.sparse {
             file.set_len(size_bytes)?;
             qemu_img.small_extents(source.top(), |extents| crate::bulk::announce(file, extents.into_iter()))
         } else {
             let show = |percent| report(Progress { step: Step::Allocating, percent: Some(percent) });
-            crate::bulk::allocate(file, size_bytes, show).map_err(Into::into)
+            crate::bulk::allocate(file, size_bytes, show).map(|()| true).map_err(Into::into)
         };
-        allocated.with_context(|| {
+        // Space that grows with the writes is allocated best in their order.
+        let is_allocated = allocated.with_context(|| {
             format!("cannot allocate {} (check the free space with `df`)", indicatif::BinaryBytes(size_bytes))
         })?;
-        // A growing qcow2 image would store its clusters in the order of the writes.
-        qemu_img.convert(source.top(), format, !(is_qcow2 && self.sparse))?;
+        qemu_img.convert(source.top(), format, is_allocated)?;
 
         announce(report, Step::Flushing, None)?;
         file.sync_all().context("cannot flush the new image")?;
         // The comparison must read the storage, not the page cache.
         rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
-        qemu_img.compare(source.top(), format)?;
+        if is_qcow2 || source.has_backing_file() {
+            qemu_img.compare(source.top(), format)?;
+        } else {
+            qemu_img.compare_in_parts(source.top(), source.size_bytes)?;
+        }
         ensure!(
             Source::inspect(&qemu_img, Step::Verifying, &self.source, self.format)? == source,
             "the source changed during the import; stop whatever writes to it, and try again"

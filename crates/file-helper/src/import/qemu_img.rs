@@ -1,19 +1,21 @@
 //! The qemu-img commands of an import. They run in the sandbox.
 
 use super::sandbox::{PROGRAM, TARGET};
-use super::{Report, Step, announce};
+use super::{Progress, Report, Step, announce};
 use crate::bulk::PIECE_BYTES;
 use anyhow::{Context, bail, ensure};
 use csv_api_client::model::ImageFormat;
 use csv_types::ByteRange;
 use rustix::process::{Resource, Rlimit, Signal};
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const REPORT_EVERY: Duration = Duration::from_millis(500);
@@ -26,6 +28,7 @@ const PIECES_MAX: usize = 4096;
 const ERROR_BYTES_MAX: u64 = 2048;
 /// `qemu-img check` found only unused clusters, which do not affect the data.
 const CHECK_LEAKS: i32 = 3;
+const COMPARE_PARTS: u64 = 4;
 const COMPARE_DIFFERS: i32 = 1;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -106,14 +109,20 @@ impl Output {
 
 /// The driver and the file name for QEMU.
 fn arguments(path: &Path, format: ImageFormat) -> [String; 2] {
-    let filename = path.to_string_lossy().into_owned();
-    if format != ImageFormat::Vhd {
-        return [format.to_string(), filename];
+    if format == ImageFormat::Vhd {
+        return ["vpc".to_owned(), format!("json:{}", options(path, format))];
     }
-    // For some creators QEMU takes the size from the CHS geometry, which cuts off the end of the disk.
-    let file = json!({ "driver": "file", "filename": filename });
-    let options = json!({ "driver": "vpc", "force_size_calc": "current_size", "file": file });
-    ["vpc".to_owned(), format!("json:{options}")]
+    [format.to_string(), path.to_string_lossy().into_owned()]
+}
+
+/// The same as a description of a block device.
+fn options(path: &Path, format: ImageFormat) -> Value {
+    let file = json!({ "driver": "file", "filename": path.to_string_lossy() });
+    if format == ImageFormat::Vhd {
+        // For some creators QEMU takes the size from the CHS geometry, which cuts off the end of the disk.
+        return json!({ "driver": "vpc", "force_size_calc": "current_size", "file": file });
+    }
+    json!({ "driver": format.to_string(), "file": file })
 }
 
 impl QemuImg<'_> {
@@ -151,18 +160,26 @@ impl QemuImg<'_> {
     }
 
     /// Passes the isolated extents of data that have at most one piece to `found`, in ascending batches. A larger extent may be
-    /// mostly zeros, which must not take space in the target.
+    /// mostly zeros, which must not take space in the target. Returns true if they need more writes than the larger ones.
     pub(super) fn small_extents(
         &self,
         image: &Image,
         mut found: impl FnMut(Vec<ByteRange>),
-    ) -> anyhow::Result<()> {
-        let (mut run, mut batch) = (ByteRange::new(0, 0), Vec::new());
+    ) -> anyhow::Result<bool> {
+        let (mut run, mut batch, mut small, mut large) = (ByteRange::new(0, 0), Vec::new(), 0, 0);
         let mut add = |data: ByteRange| {
             if data.start == run.end {
-                return run.end = data.end;
+                run.end = data.end;
+                return;
             }
-            batch.extend(Some(std::mem::replace(&mut run, data)).filter(|ended| ended.len() < PIECE_BYTES));
+            match std::mem::replace(&mut run, data) {
+                ended if ended.len() >= PIECE_BYTES => large += ended.len() / PIECE_BYTES,
+                ended if ended.is_empty() => {}
+                ended => {
+                    batch.push(ended);
+                    small += 1;
+                }
+            }
             if batch.len() == csv_lun::ranges::RANGES_MAX || data.is_empty() {
                 found(std::mem::take(&mut batch));
             }
@@ -180,7 +197,7 @@ impl QemuImg<'_> {
         // The conversion reports what is wrong with the image.
         let _status = self.stream(Step::Allocating, &mut map, (b'\n', MAP_BYTES_MAX), read)?;
         add(ByteRange::new(u64::MAX, u64::MAX));
-        Ok(())
+        Ok(small > large)
     }
 
     /// The target exists and reads as zeros.
@@ -194,9 +211,46 @@ impl QemuImg<'_> {
 
     /// The target may be longer than the source, if the rest is zeros.
     pub(super) fn compare(&self, image: &Image, to: ImageFormat) -> anyhow::Result<()> {
-        let mut compare = command(&["compare", "-p", "-F", &to.to_string(), "-f"]);
-        compare.args(arguments(&image.path, image.format)).arg(TARGET);
-        let output = self.run(Step::Verifying, &mut compare)?;
+        self.compare_with(&to.to_string(), TARGET, arguments(&image.path, image.format))
+    }
+
+    /// As `compare`, for a raw target and a source without a backing file. qemu-img reads one extent at a time, so several of them
+    /// each take a part.
+    pub(super) fn compare_in_parts(&self, image: &Image, size_bytes: u64) -> anyhow::Result<()> {
+        let step = size_bytes.div_ceil(COMPARE_PARTS).next_multiple_of(PIECE_BYTES).max(PIECE_BYTES);
+        let (source, target) =
+            (options(&image.path, image.format), options(TARGET.as_ref(), ImageFormat::Raw));
+        let (count, percents) = (size_bytes.div_ceil(step).max(1), Mutex::new(BTreeMap::new()));
+        let compare = |offset: u64| {
+            let part = |file: &Value| {
+                let mut part = json!({ "driver": "raw", "offset": offset, "file": file });
+                if offset + step < size_bytes {
+                    part["size"] = step.into();
+                }
+                format!("json:{part}")
+            };
+            let report = |Progress { step: verifying, percent }| {
+                let mut percents = percents.lock().unwrap_or_else(PoisonError::into_inner);
+                percents.extend(percent.map(|percent| (offset, u64::from(percent))));
+                (self.report)(Progress {
+                    step: verifying,
+                    percent: u8::try_from(percents.values().sum::<u64>() / count).ok(),
+                })
+            };
+            QemuImg { report: &report }.compare_with("raw", &part(&target), ["raw".to_owned(), part(&source)])
+        };
+        std::thread::scope(|scope| {
+            let parts: Vec<_> =
+                (0..count).map(|number| scope.spawn(move || compare(number * step))).collect();
+            parts
+                .into_iter()
+                .try_for_each(|part| part.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        })
+    }
+
+    fn compare_with(&self, format: &str, target: &str, source: [String; 2]) -> anyhow::Result<()> {
+        let mut compare = command(&["compare", "-p", "-F", format, "-f"]);
+        let output = self.run(Step::Verifying, compare.args(source).arg(target))?;
         ensure!(
             output.status.code() != Some(COMPARE_DIFFERS),
             "the new image differs from the source; stop whatever writes to the source, check the storage, and \

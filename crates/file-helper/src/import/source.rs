@@ -52,6 +52,10 @@ struct Stamp {
 }
 
 impl Source {
+    pub(super) fn has_backing_file(&self) -> bool {
+        !self.backing.is_empty()
+    }
+
     pub(super) fn inspect(
         qemu_img: &QemuImg<'_>,
         step: Step,
