@@ -50,4 +50,4 @@ pub use label::{LabelIoError, bump_epoch, read_label, write_label};
 pub use pending_writes::has_pending_writes;
 pub use place::Place;
 pub use probe::{Probe, probe};
-pub use ring::{Refused, Ring, RingIo};
+pub use ring::{Forward, Refused, Ring, RingIo};

@@ -7,6 +7,7 @@
 //!   refused with the buffer handed back.
 //! * A large I/O that is alone goes out in pieces, which the device does side by side; it is one I/O all the same: it
 //!   ends with its last piece, and with the first error of any.
+//! * A read can have a [`Forward`], which the kernel performs after it and only if it is complete.
 //! * Faults injected into the [`Lun`] apply before and after each I/O, as for the blocking calls.
 //!
 //! No file descriptor is registered: the ring would keep the LUN open for writing while it has to be mounted.
@@ -32,6 +33,25 @@ pub struct RingIo {
     pub buf: AlignedBuf,
     /// How it ended.
     pub result: Result<(), LunError>,
+    /// Its [`Forward`] has written everything.
+    pub is_forwarded: bool,
+}
+
+/// Writes a header and a part of what was read to a descriptor, inside the ring. That saves a system call per read.
+#[derive(Debug)]
+pub struct Forward<'a> {
+    pub to: &'a Arc<OwnedFd>,
+    pub header: [u8; 16],
+    pub part: std::ops::Range<usize>,
+}
+
+/// What the kernel reads for a [`Forward`]. It is boxed, so that its address stays.
+#[derive(Debug)]
+struct Forwarding {
+    to: Arc<OwnedFd>,
+    header: [u8; 16],
+    /// Two `struct iovec`.
+    vectors: [[usize; 2]; 2],
 }
 
 /// An I/O that was not started, with its buffer.
@@ -50,6 +70,8 @@ const PIECE_ALIGN: u32 = 64 << 10;
 
 /// Marks entries that are no I/O of a slot.
 const NO_SLOT: u64 = u64::MAX;
+/// Marks the entry of a slot's [`Forward`].
+const FORWARD: u64 = 1 << 32;
 /// `POLLIN`, as io_uring takes it.
 const POLL_IN: u32 = 1;
 
@@ -67,6 +89,8 @@ struct Slot {
     through: Through,
     /// An injected fault lets the I/O wait until this is readable.
     _hangs: Option<Arc<OwnedFd>>,
+    forwarding: Option<Box<Forwarding>>,
+    is_forwarded: bool,
 }
 
 impl Slot {
@@ -75,6 +99,26 @@ impl Slot {
         if self.result >= 0 {
             self.result = if result < 0 { result } else { self.result.saturating_add(result) };
         }
+    }
+
+    fn forward_done(&mut self, result: i32) {
+        self.pieces_left = self.pieces_left.saturating_sub(1);
+        let bytes =
+            self.forwarding.as_ref().map(|forwarding| forwarding.vectors[0][1] + forwarding.vectors[1][1]);
+        self.is_forwarded = usize::try_from(result).is_ok_and(|written| Some(written) == bytes);
+    }
+
+    /// The entry for a forward of this read. `None` if the part lies outside the read.
+    fn forward(&mut self, Forward { to, header, part }: Forward<'_>) -> Option<squeue::Entry> {
+        let part = self.buf[..self.len as usize].get(part)?;
+        let vectors = [[0, header.len()], [part.as_ptr().expose_provenance(), part.len()]];
+        let forwarding = self.forwarding.insert(Box::new(Forwarding { to: to.clone(), header, vectors }));
+        forwarding.vectors[0][0] = forwarding.header.as_ptr().expose_provenance();
+        self.pieces_left += 1;
+        Some(
+            opcode::Writev::new(types::Fd(forwarding.to.as_raw_fd()), forwarding.vectors.as_ptr().cast(), 2)
+                .build(),
+        )
     }
 }
 
@@ -135,7 +179,22 @@ impl Ring {
         len: usize,
         place: impl Into<Place>,
     ) -> Result<(), Box<Refused>> {
-        self.push(token, buf, len, place.into(), false)
+        self.push(token, buf, len, place.into(), IoOp::Read, None)
+    }
+
+    /// As [`Ring::read`], with a [`Forward`]. That may not happen; [`RingIo::is_forwarded`] tells.
+    ///
+    /// # Errors
+    /// As [`Ring::read`].
+    pub fn read_and_forward(
+        &mut self,
+        token: u64,
+        buf: AlignedBuf,
+        len: usize,
+        place: Place,
+        forward: Forward<'_>,
+    ) -> Result<(), Box<Refused>> {
+        self.push(token, buf, len, place, IoOp::Read, Some(forward))
     }
 
     /// Queues a write of the first `len` bytes of `buf` (whole LUN blocks) at `place`.
@@ -149,7 +208,7 @@ impl Ring {
         len: usize,
         place: impl Into<Place>,
     ) -> Result<(), Box<Refused>> {
-        self.push(token, buf, len, place.into(), true)
+        self.push(token, buf, len, place.into(), IoOp::Write, None)
     }
 
     fn push(
@@ -158,9 +217,9 @@ impl Ring {
         mut buf: AlignedBuf,
         len: usize,
         place: Place,
-        write: bool,
+        op: IoOp,
+        forward: Option<Forward<'_>>,
     ) -> Result<(), Box<Refused>> {
-        let op = if write { IoOp::Write } else { IoOp::Read };
         let offset = place.at;
         let checked = self.check(op, &buf, len, offset).and_then(|len32| {
             let through = self.lun.through(op, &place)?;
@@ -185,7 +244,7 @@ impl Ring {
         let fd = types::Fd(through.as_fd().as_raw_fd());
         let hangs = self.lun.hangs(offset, len);
         let healed = hangs.as_ref().map(|healed| types::Fd(healed.as_raw_fd()));
-        self.slots[slot as usize] = Some(Slot {
+        let under_way = self.slots[slot as usize].insert(Slot {
             token,
             buf,
             len: len32,
@@ -195,21 +254,32 @@ impl Ring {
             offset,
             through,
             _hangs: hangs,
+            forwarding: None,
+            is_forwarded: false,
         });
+        let forward = forward
+            .filter(|_| pieces == 1 && healed.is_none())
+            .and_then(|forward| under_way.forward(forward));
         for piece in 0..pieces {
             let at = piece * piece_len;
             let len = piece_len.min(len32 - at);
             let place = from + u64::from(at);
             let pointer = start.wrapping_add(at as usize);
-            let entry = if write {
+            let entry = if op == IoOp::Write {
                 opcode::Write::new(fd, pointer.cast_const(), len).offset(place).build()
             } else {
                 opcode::Read::new(fd, pointer, len).offset(place).build()
             };
             let entry = entry.user_data(u64::from(slot));
-            match healed {
-                None => self.push_entries(&[entry]),
-                Some(healed) => {
+            match (healed, forward.clone()) {
+                (None, None) => self.push_entries(&[entry]),
+                (None, Some(forward)) => {
+                    self.push_entries(&[
+                        entry.flags(squeue::Flags::IO_LINK),
+                        forward.user_data(u64::from(slot) | FORWARD),
+                    ]);
+                }
+                (Some(healed), _) => {
                     let wait = opcode::PollAdd::new(healed, POLL_IN).build().user_data(NO_SLOT);
                     self.push_entries(&[wait.flags(squeue::Flags::IO_LINK), entry]);
                 }
@@ -233,7 +303,7 @@ impl Ring {
     /// Entries that are linked have to be submitted together.
     fn push_entries(&mut self, entries: &[squeue::Entry]) {
         loop {
-            // SAFETY: the entry's buffer is heap memory owned by a slot, which stays until the completion is
+            // SAFETY: the entry's buffers and vectors are heap memory owned by a slot, which stays until the completion is
             // reaped (`completions`, `Drop`); its length was checked by `Lun::check_io`.
             let pushed = unsafe { self.uring.submission().push_multiple(entries) };
             if pushed.is_ok() {
@@ -299,10 +369,13 @@ impl Ring {
         let mut finished = self.uring.completion();
         finished.sync();
         for entry in finished {
-            let Ok(index) = usize::try_from(entry.user_data()) else { continue };
+            let Ok(index) = usize::try_from(entry.user_data() & !FORWARD) else { continue };
             let Some(slot) = self.slots.get_mut(index) else { continue };
             let Some(under_way) = slot else { continue };
-            under_way.piece_done(entry.result());
+            match entry.user_data() & FORWARD {
+                0 => under_way.piece_done(entry.result()),
+                _ => under_way.forward_done(entry.result()),
+            }
             if under_way.pieces_left > 0 {
                 continue;
             }
@@ -311,7 +384,12 @@ impl Ring {
                 self.free.push(index);
             }
             let result = outcome(&self.lun, &mut slot);
-            out.push_back(RingIo { token: slot.token, buf: slot.buf, result });
+            out.push_back(RingIo {
+                token: slot.token,
+                buf: slot.buf,
+                result,
+                is_forwarded: slot.is_forwarded,
+            });
         }
     }
 }
@@ -429,6 +507,29 @@ mod tests {
         done.result.unwrap();
         assert!(done.buf[..4096].iter().all(|&b| b == 0xa5));
         assert_eq!(ring.in_flight(), 0);
+    }
+
+    #[test]
+    fn only_a_complete_read_is_forwarded() {
+        use std::io::Read;
+        use std::os::unix::fs::FileExt;
+        let (file, lun) = lun(1 << 20);
+        file.as_file().write_all_at(b"data", 4100).unwrap();
+        let (mut ring, (mut output, input)) = (Ring::new(lun, 2).unwrap(), io::pipe().unwrap());
+        let to = Arc::new(OwnedFd::from(input));
+        let mut read = |at| {
+            let forward = Forward { to: &to, header: [b'h'; 16], part: 4..8 };
+            ring.read_and_forward(1, AlignedBuf::new(4096), 4096, LunOffset(at).into(), forward).unwrap();
+            let done = finish(&mut ring);
+            (done.result.is_ok(), done.is_forwarded)
+        };
+        assert_eq!(read(4096), (true, true));
+        file.as_file().set_len(8192 + 512).unwrap();
+        assert_eq!(read(8192), (false, false));
+        drop(to);
+        let mut forwarded = String::new();
+        output.read_to_string(&mut forwarded).unwrap();
+        assert_eq!(forwarded, "hhhhhhhhhhhhhhhhdata");
     }
 
     #[test]

@@ -27,7 +27,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use std::fs::File;
 use std::io::IoSlice;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -42,12 +42,12 @@ const DISK_BLOCK_BYTES: u32 = 4096;
 /// An open FUSE connection; the mount goes away with it, unless a previous csvfs has made it.
 #[derive(Debug)]
 pub(crate) struct Device {
-    file: File,
+    file: Arc<OwnedFd>,
     mount_point: MountPoint,
     /// Once only: a second time it could take off the mount of this volume's next csvfs.
     unmounted: AtomicBool,
     /// The file that aborts the connection, once it is unmounted.
-    abort: std::sync::OnceLock<std::os::fd::OwnedFd>,
+    abort: std::sync::OnceLock<OwnedFd>,
     pub(crate) restart_file: Arc<RestartFile>,
     goes_on: bool,
     /// Requests that were read and not answered.
@@ -89,7 +89,7 @@ impl Device {
             }
         };
         Ok(Device {
-            file,
+            file: Arc::new(file.into()),
             mount_point: mount_point.clone(),
             unmounted: AtomicBool::new(false),
             abort: std::sync::OnceLock::new(),
@@ -144,7 +144,7 @@ impl Device {
             })?;
         rustix::io::ioctl_fionbio(&file, true).context("cannot make /dev/fuse non-blocking")?;
         Ok(Device {
-            file,
+            file: Arc::new(file.into()),
             mount_point: place.clone(),
             unmounted: AtomicBool::new(false),
             abort: std::sync::OnceLock::new(),
@@ -273,6 +273,16 @@ impl Device {
 
     fn send(&self, request: u64, parts: &[IoSlice<'_>]) {
         self.write(parts);
+        self.answered(request);
+    }
+
+    /// Lets a ring reply with a part of what it reads. If it does, call [`Device::answered`].
+    pub(super) fn forward(&self, unique: u64, part: std::ops::Range<usize>) -> csv_lun::Forward<'_> {
+        csv_lun::Forward { to: &self.file, header: abi::out_header(unique, 0, part.len()), part }
+    }
+
+    /// The kernel has the reply to a request.
+    pub(super) fn answered(&self, request: u64) {
         if request != 0 {
             self.unanswered.fetch_sub(1, Ordering::Release);
         }

@@ -18,7 +18,7 @@ pub(super) struct Ends {
 impl Ends {
     /// Answers the kernel, or has the I/O repeated. True when it succeeded.
     pub(super) fn finish(&self, hot: Hot, result: Result<(), LunError>) -> bool {
-        if let Err(error) = result {
+        if let (Err(error), false) = (result, hot.is_answered) {
             tracing::debug!(%error, "the blocking way repeats it and finds out what is wrong");
             self.redo(hot);
             return false;
@@ -36,6 +36,8 @@ impl Ends {
         }
         if hot.write {
             device.wrote(hot.unique, hot.len);
+        } else if hot.is_answered {
+            device.answered(hot.unique);
         } else {
             device.reply(hot.unique, &hot.buf[hot.skip..hot.skip + hot.len]);
         }

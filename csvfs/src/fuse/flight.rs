@@ -55,6 +55,10 @@ impl Flight {
         let buf = std::mem::replace(&mut hot.buf, AlignedBuf::new(0));
         let pushed = match hot.write {
             true => ring.write(slot as u64, buf, hot.block_len, hot.place.clone()),
+            false if hot.len < LARGE_BYTES => {
+                let forward = ends.slow.device.forward(hot.unique, hot.skip..hot.skip + hot.len);
+                ring.read_and_forward(slot as u64, buf, hot.block_len, hot.place.clone(), forward)
+            }
             false => ring.read(slot as u64, buf, hot.block_len, hot.place.clone()),
         };
         match pushed {
@@ -87,7 +91,7 @@ impl Flight {
             if let Some(hot) = self.jobs.get_mut(slot).and_then(Option::take) {
                 self.free_jobs.push(slot);
                 let is_large = hot.len >= LARGE_BYTES;
-                finish(Hot { buf: io.buf, ..hot }, io.result);
+                finish(Hot { buf: io.buf, is_answered: io.is_forwarded, ..hot }, io.result);
                 if is_large {
                     break;
                 }

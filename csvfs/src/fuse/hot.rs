@@ -34,6 +34,8 @@ pub(super) struct Hot {
     /// Offset in the file.
     pub(super) offset: u64,
     pub(super) write: bool,
+    /// The ring has already written the reply.
+    pub(super) is_answered: bool,
     pub(super) buf: AlignedBuf,
 }
 
@@ -51,6 +53,7 @@ impl Hot {
             len,
             offset: io.offset,
             write: header.opcode == super::abi::WRITE,
+            is_answered: false,
             buf,
         }
     }

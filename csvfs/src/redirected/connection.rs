@@ -244,7 +244,7 @@ impl Connection {
         Ok(())
     }
 
-    fn complete(&mut self, RingIo { token, buf, result }: RingIo) -> io::Result<()> {
+    fn complete(&mut self, RingIo { token, buf, result, .. }: RingIo) -> io::Result<()> {
         let Some((request, permit, span)) = self.in_ring.remove(&token) else { return Ok(()) };
         permit.end(request.is_write && result.is_ok());
         if result.is_err() {
