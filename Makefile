@@ -17,7 +17,7 @@ CARGO_TEST := $(CARGO) test $(if $(SUDO),--config 'target."cfg(unix)".runner="$(
 DOMAIN_TEST := $(CARGO) test --config 'target."cfg(unix)".runner="$(SUDO) $(CURDIR)/scripts/with-winbind-nss.sh"'
 
 .PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers bench-guests
-.PHONY: bench-workloads bench-files bench-size test-guest-image test-repeats test-release lab-deps lab-build
+.PHONY: bench-copies bench-redirected bench-workloads bench-files bench-size test-guest-image test-repeats test-release lab-deps lab-build
 .PHONY: check test test-long suites test-build test-programs test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-operations test-backups test-outages test-vm test-hosts test-hosts-again test-trouble test-upgrade test-proxmox fuzz
 
 help:
@@ -60,6 +60,8 @@ help:
 	@echo "  make bench          Measure I/O and metadata performance; report in out/bench.html. Includes the next two"
 	@echo "  make bench-workloads Compare VM workloads with a local XFS and GlusterFS; ARGS=--help lists the options"
 	@echo "  make bench-files    Compare everyday file work with a local XFS and GlusterFS; also takes ARGS"
+	@echo "  make bench-redirected Compare redirected I/O with the raw LUN and with SMB, and with its limits; also takes ARGS"
+	@echo "  make bench-copies   Compare disk creation, import, restore, receive and disk moves with a local XFS; also takes ARGS"
 	@echo "  make bench-size     Measure images with up to a million extents, and 300 open images; also takes ARGS"
 	@echo "  make bench-latency  Measure failover and migration times, and compare them with their limits"
 	@echo "  make bench-upload   Compare a 4 GiB upload through the API with a plain TLS server"
@@ -195,9 +197,10 @@ bench: lab-deps build
 
 DEPS_workloads := peers
 DEPS_files := peers
+DEPS_copies := unit
 DEPS_balancer := unit services
 
-bench-workloads bench-files bench-size bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers: bench-%: lab-deps build
+bench-copies bench-redirected bench-workloads bench-files bench-size bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers: bench-%: lab-deps build
 	@$(if $(DEPS_$*),scripts/deps.sh $(DEPS_$*))
 	@$(BENCH) $* target/release $(ARGS) $(if $(CASES),--cases $(CASES))
 

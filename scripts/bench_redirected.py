@@ -21,15 +21,15 @@ LIMITS = {
     "seqwrite-1m": (0.11, 2),
 }
 MODES = "direct,block-redirected,fs-redirected,block-by-smb,fs-by-smb"
-# Prints the median seconds of a call that reaches the coordinator, but not the LUN.
+# Prints the median seconds of calls that all reach the coordinator.
 CALLS = """
 import os, statistics, sys, time
-times = []
-while len(times) < 500:
+times, name = [], f"{sys.argv[1]}/probe"
+for call in [os.mkdir, os.statvfs, lambda name: os.chmod(name, 0o700), os.rmdir] * 100:
     begun = time.monotonic()
-    os.statvfs(sys.argv[1])
+    call(name)
     times.append(time.monotonic() - begun)
-    time.sleep(0.002)
+    time.sleep(0.001)
 print(statistics.median(times))
 """
 

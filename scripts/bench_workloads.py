@@ -24,6 +24,9 @@ TARGETS = {
     "aged-map": (10, 2),
     "fill-in-random-order": (2, 1.2),
     "scan-after-random-fill": (2, 1.2),
+    # docs/performance.md has the profiles of these two.
+    "fstrim-during-writes": (9, 2),
+    "16-vms-first-write": (9, 2),
     "fstrim-of-holes": (5, 2),
     "writes-during-fstrim": (5, 2),
     "clone-first-write": (5, 2),

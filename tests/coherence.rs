@@ -102,8 +102,8 @@ fn xfs() -> anyhow::Result<()> {
 const SHORT: Duration = Duration::from_secs(40);
 /// Time of a long run, if `CSV_TEST_SECONDS` does not say another.
 const LONG: Duration = Duration::from_secs(1800);
-/// Before and after each fault, the workers run for 500 ms and up to this much more. `CSV_TEST_AROUND_MS` overrides it.
-const AROUND_MS: u64 = 2500;
+/// Before and after each fault, the workers run for up to this long, and for at least a sixth of it. `CSV_TEST_AROUND_MS` overrides it.
+const AROUND_MS: u64 = 3000;
 
 /// Rounds of work and trouble for some time, then a clean end of everything.
 fn in_trouble(fs: &str, short: bool) -> anyhow::Result<()> {
@@ -134,7 +134,8 @@ fn in_trouble(fs: &str, short: bool) -> anyhow::Result<()> {
             Some(next) if short => next,
             _ => troubles[rng.index(troubles.len())],
         };
-        let around = [0, 1].map(|_| Duration::from_millis(500 + rng.below(around_ms)));
+        let around =
+            [0, 1].map(|_| Duration::from_millis(around_ms / 6 + rng.below(around_ms - around_ms / 6)));
         let mut said = String::new();
         let mut strike = |shared: &Shared| {
             std::thread::sleep(around[0]);
@@ -143,12 +144,13 @@ fn in_trouble(fs: &str, short: bool) -> anyhow::Result<()> {
             std::thread::sleep(around[1]);
             Ok(())
         };
-        let at = began.elapsed().as_secs();
+        let (at, transport) = (began.elapsed().as_secs(), lab.state("n3")?.control);
         let worked = checker.work(trouble.apart, &mut strike).and_then(|()| checker.settle(trouble.lingers));
-        let told = format!("{at} s, round {round}, {}: {said}", trouble.name);
+        let told = format!("{at} s, round {round}, {} over {transport}: {said}", trouble.name);
         println!("{told}");
         worked.with_context(|| format!("after {} s, seed {seed}, {told}", began.elapsed().as_secs()))?;
-        if began.elapsed() >= time && (!short || round >= troubles.len()) {
+        let has_enough = number("CSV_TEST_FAULTS").is_some_and(|faults| round as u64 >= faults);
+        if has_enough || began.elapsed() >= time && (!short || round >= troubles.len()) {
             break;
         }
     }

@@ -405,7 +405,7 @@ fn idle_callers_keep_nobody_out(lab: &Lab, config: &Config) -> anyhow::Result<()
     Ok(())
 }
 
-/// A node whose SMB password is wrong has no redirected way by SMB: its data goes by the control protocol, and an event
+/// A node that gets no data connection, and whose SMB password is wrong, sends its data in calls, and an event
 /// says why. (A server that goes down can refuse the right password for a moment.)
 #[test]
 fn a_refused_smb_password_fails_no_io() -> anyhow::Result<()> {
@@ -422,6 +422,7 @@ fn a_refused_smb_password_fails_no_io() -> anyhow::Result<()> {
             && lab.sh("n3", &format!("stat -f {MOUNT}")).is_ok_and(|text| text.contains("fuse")))
         .then_some(()))
     })?;
+    crate::redirected::refuse_new_connections(&lab)?;
     let image = format!("{MOUNT}/image");
     lab.sh("n1", &format!("head -c 4M /dev/urandom > {image}; sync {image}"))?;
     let sum = |node: &str| lab.sh(node, &format!("b3sum < {image}"));

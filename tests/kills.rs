@@ -53,6 +53,9 @@ fn strike(lab: &Lab, rng: &mut Rng) -> anyhow::Result<String> {
             Ok("csvfs of the coordinator".into())
         }
         2 => {
+            lab.use_smb(true)?;
+            // They start on demand.
+            std::thread::sleep(Duration::from_secs(1));
             let workers = lab.sh("n3", "pgrep -x csv-smbc || true")?;
             let workers: Vec<&str> = workers.split_whitespace().collect();
             let Some(worker) = workers.get(rng.index(workers.len())) else {
@@ -63,6 +66,7 @@ fn strike(lab: &Lab, rng: &mut Rng) -> anyhow::Result<String> {
         }
         3 => {
             lab.sh("n2", "pkill -KILL -x smbd || true")?;
+            lab.use_smb(false)?;
             Ok("smbd".into())
         }
         4 => {

@@ -111,6 +111,7 @@ fn a_coordinator_gets_its_smbd_when_that_can_start() -> anyhow::Result<()> {
     })?;
     lab.sh("n2", "umount $(command -v smbd)")?;
     lab.move_volume("n2")?;
+    lab.use_smb(true)?;
     lab.sh(
         "n3",
         &format!("dd if=/dev/zero of={MOUNT}/smbd bs=1M count=4 oflag=direct conv=fsync status=none"),
@@ -122,7 +123,17 @@ fn a_coordinator_gets_its_smbd_when_that_can_start() -> anyhow::Result<()> {
 
 #[test]
 fn a_redirected_write_that_was_held_up_does_not_come_back() -> anyhow::Result<()> {
-    let lab = Lab::up("late")?;
+    late_writes(Lab::up("late")?)
+}
+
+#[test]
+fn a_write_over_smb_that_was_held_up_does_not_come_back() -> anyhow::Result<()> {
+    let lab = Lab::up("latesmb")?;
+    lab.use_smb(true)?;
+    late_writes(lab)
+}
+
+fn late_writes(lab: Lab) -> anyhow::Result<()> {
     lab.wait_mode("n3", "block-redirected")?;
     held_up(&lab, "by-block")?;
     lab.redirect("n3", true)?;

@@ -296,6 +296,15 @@ impl Lab {
         })
     }
 
+    /// Selects SMB for metadata and data, or lets the nodes choose, and waits until n3 has followed.
+    ///
+    /// # Errors
+    /// Not in time.
+    pub fn use_smb(&self, on: bool) -> anyhow::Result<()> {
+        self.ctl("n3", &["volume", "control", if on { "smb" } else { "auto" }, "--volume", VOLUME])?;
+        self.wait_control("n3", if on { ControlWay::Smb } else { ControlWay::Port }).map(drop)
+    }
+
     /// Lets a node coordinate the volume, and waits until it does; nothing when it does already.
     ///
     /// # Errors

@@ -9,6 +9,7 @@ use crate::rng::Rng;
 use crate::wait;
 use anyhow::{Context as _, Result, bail, ensure};
 use csv_lun::sys::limit_loop_device;
+use csv_types::admin::ControlWay;
 use std::fs::File;
 use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
@@ -113,6 +114,7 @@ const fn long(name: &'static str, strike: fn(&mut Scene<'_>) -> Result<String>) 
 pub const TROUBLES: &[Trouble] = &[
     long("none", none),
     quick("redirect", redirect),
+    quick("transport", transport),
     quick("worker", worker),
     quick("move", planned_move),
     quick("full", full),
@@ -196,7 +198,7 @@ fn link(at: &mut Scene<'_>) -> Result<String> {
     Ok(format!("the link between {node} and {owner}, who owns the volume; {leader} led"))
 }
 
-/// What is not data goes by SMB meanwhile.
+/// Metadata and data go over SMB meanwhile.
 fn control(at: &mut Scene<'_>) -> Result<String> {
     let owner = at.owner()?;
     // The volume may go back to its preferred owner just then, who does not know what became of calls that wait for a node
@@ -219,13 +221,22 @@ fn alone(at: &mut Scene<'_>) -> Result<String> {
     Ok(format!("{node} is cut off from all"))
 }
 
+/// The other faults then meet the other transport.
+fn transport(at: &mut Scene<'_>) -> Result<String> {
+    let to_smb = at.lab.state("n3")?.control != ControlWay::Smb;
+    at.lab.use_smb(to_smb)?;
+    Ok(format!("the volume switched to {}", if to_smb { "SMB" } else { "the control port" }))
+}
+
+/// Breaks what carries the data of n3. Only a data connection has the bulk type of service.
 fn worker(at: &mut Scene<'_>) -> Result<String> {
-    let times = 2 + at.rng.below(6);
+    let times = 2 + at.rng.below(4);
+    let kill = "pkill -KILL -x csv-smbc; for from in $(ss -HtnO --tos | awk '/tos:0x8/ { print $4 }'); do ss -tK src $from; done; true";
     for _ in 0..times {
-        at.lab.sh("n3", "pkill -KILL -x csv-smbc || true")?;
-        at.sleep(100, 900);
+        at.lab.sh("n3", kill)?;
+        at.sleep(50, 400);
     }
-    Ok(format!("SMB workers of n3 are killed {times} times"))
+    Ok(format!("the SMB workers and data connections of n3 are killed {times} times"))
 }
 
 /// The kernel's own I/O fails too, that of the mounted file system. Not with ext4, which keeps its metadata

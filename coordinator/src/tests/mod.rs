@@ -2,6 +2,7 @@
 
 mod aged;
 mod attributes;
+mod bulk;
 mod compaction;
 mod delegations;
 mod first_writes;

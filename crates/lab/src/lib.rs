@@ -88,7 +88,7 @@ pub enum LabCommand {
         #[arg(long)]
         network: Option<u8>,
     },
-    /// Block a node's control port, so that other nodes send metadata requests over SMB.
+    /// Block a node's control port, so that other nodes send metadata and redirected data over SMB.
     BlockControl(NodeArg),
     /// Remove all network partitions and unblock all ports.
     Heal {

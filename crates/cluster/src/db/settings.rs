@@ -270,7 +270,7 @@ settings! {
         balance_level: BalanceLevel = BalanceLevel::Low, "low, medium or high", "Balancing level: move VMs off nodes whose load exceeds 80, 70 or 60 %.";
         rebalance: Rebalance = Rebalance::OnJoin, "off or on-join", "Move volumes to a node that joined.";
         last_man_standing: bool = false, "true or false", "Let dynamic quorum shrink below three voters. The last node may then outlive all others, but the cluster cannot restart without it.";
-        smb_encrypt: bool = true, "true or false", "Encrypt redirected I/O in addition to signing it.";
+        smb_encrypt: bool = true, "true or false", "Encrypt SMB traffic between nodes in addition to signing it.";
     }
 }
 

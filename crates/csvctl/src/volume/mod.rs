@@ -45,7 +45,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long)]
         volume: Option<String>,
     },
-    /// Choose the transport to the coordinator: its control port, or SMB if a firewall blocks that port.
+    /// Choose the transport of metadata and redirected data: its control port, or SMB if a firewall blocks that port.
     Control {
         /// Transport: auto, port or smb. `auto` uses SMB while the port cannot be reached.
         #[arg(value_parser = control_choice)]

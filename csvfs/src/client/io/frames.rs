@@ -20,8 +20,8 @@ pub(crate) const REPLY_BYTES: usize = 32;
 pub(crate) const WINDOW_REQUESTS: usize = 256;
 pub(crate) const WINDOW_BYTES: usize = 16 * PIECE_BYTES_MAX;
 
-/// One system call moves at most this much, so that the data is still in the CPU's cache when it is encrypted or decrypted.
-const BATCH_BYTES: usize = 256 << 10;
+/// One system call moves at most this much.
+const BATCH_BYTES: usize = 512 << 10;
 /// The legacy "maximize throughput" class, which Linux queues behind ordinary traffic.
 const BULK_TOS: u8 = 0x08;
 /// The same for IPv6, where the traffic class sets no priority: `TC_PRIO_BULK`.
