@@ -77,11 +77,8 @@ impl Partial {
         loop {
             // Only the first write after a resume is unaligned.
             let wanted = IO_BYTES as u64 - offset % IO_BYTES as u64;
-            let (mut piece, mut filled) = (data.by_ref().take(wanted), 0);
-            while let len @ 1.. = piece.read(&mut buffer[filled..]).map_err(Problem::internal)? {
-                filled += len;
-            }
-            let count = filled as u64;
+            let count = std::io::copy(&mut data.by_ref().take(wanted), &mut &mut buffer[..])
+                .map_err(Problem::internal)?;
             if count == 0 {
                 return self.checkpoint(offset).at(path);
             }
@@ -93,7 +90,9 @@ impl Partial {
                     "Discard this upload, and start one with the right size.",
                 ));
             }
-            self.file.write_all_at(&buffer[..filled], offset).at(path)?;
+            self.file
+                .write_all_at(&buffer[..usize::try_from(count).map_err(Problem::internal)?], offset)
+                .at(path)?;
             offset += count;
             if offset - self.record.durable_bytes >= CHECKPOINT_BYTES {
                 self.checkpoint(offset).at(path)?;
