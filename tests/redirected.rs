@@ -43,9 +43,11 @@ fn transfer(lab: &Lab) -> Result<(u64, u64)> {
 
 /// SMB workers start on demand, and calls carry the data meanwhile.
 fn await_transport(lab: &Lab, is_smb: bool) -> Result<()> {
-    let expected = if is_smb { (0, 2 * MARKED_BYTES) } else { (2 * MARKED_BYTES, 0) };
-    wait::until(&format!("{expected:?} bytes over the port and SMB"), DEADLINE, || {
-        Ok((transfer(lab)? == expected).then_some(()))
+    wait::until(if is_smb { "all data over SMB" } else { "all data over the port" }, DEADLINE, || {
+        // SMB may also carry the control protocol.
+        let (port, smb) = transfer(lab)?;
+        let (used, other) = if is_smb { (smb, port) } else { (port, smb) };
+        Ok((used >= 2 * MARKED_BYTES && other == 0).then_some(()))
     })
 }
 
@@ -117,5 +119,38 @@ fn a_deep_queue_on_a_fragmented_image_survives_switches_of_the_transport() -> Re
         lab.sh("n3", &fio)?;
         ensure!(sum("n3")? == sum("n1")?, "n1 reads other data than n3 has written");
     }
+    lab.finish()
+}
+
+/// The queue takes longer than a recall may, and synchronous writes get their layouts before they join it.
+#[test]
+fn a_deep_queue_on_a_slow_link_does_not_get_its_node_fenced() -> Result<()> {
+    let lab = Lab::up_with("slow", &["--size", "1G"])?;
+    lab.wait_mode("n3", "block-redirected")?;
+    let image = format!("{MOUNT}/image");
+    lab.sh("n1", &format!("dd if=/dev/zero of={image} bs=1M count=160 oflag=direct conv=fsync status=none"))?;
+    lab.sh(
+        "n3",
+        "tc qdisc add dev eth0 root handle 1: tbf rate 80mbit burst 70k latency 100ms; tc qdisc add dev eth0 parent 1:1 pfifo_fast",
+    )?;
+    let fio = format!(
+        "fio --filename={image} --direct=1 --sync=dsync --thread --rw=write --verify=crc32c --do_verify=0 --verify_state_save=0 \
+         --name=deep --bs=1M --size=1M --offset_increment=1M --numjobs=160"
+    );
+    std::thread::scope(|scope| {
+        let writes = scope.spawn(|| lab.sh("n3", &fio));
+        wait::until("writes over the port", DEADLINE, || {
+            Ok((lab.state("n3")?.io.port_bytes > 8 << 20).then_some(()))
+        })?;
+        lab.sh(
+            "n1",
+            &format!("dd if={image} of=/dev/null bs=1M iflag=direct status=none; truncate -s 161M {image}"),
+        )?;
+        lab.ctl("n1", &["snapshot", "create", "during", &image])?;
+        writes.join().map_err(|_| anyhow::anyhow!("the writes panicked"))?
+    })?;
+    lab.sh("n1", &format!("{fio} --do_verify=1 --verify_only"))?;
+    let events = lab.ctl("n1", &["events"])? + &lab.ctl("n3", &["events", "--local"])?;
+    ensure!(!events.to_lowercase().contains("fence") && !events.contains("session-new"), "{events}");
     lab.finish()
 }

@@ -81,7 +81,7 @@ impl Ends {
 
     pub(super) fn hidden_read(&self, unique: u64, target: Target, offset: u64, len: usize) {
         let (server, device) = (self.server.clone(), self.slow.device.clone());
-        self.server.pool.run(move || match server.read(&target, offset, len) {
+        self.server.pool_for(&target).run(move || match server.read(&target, offset, len) {
             Ok(data) => device.reply(unique, &data),
             Err(errno) => device.error(unique, errno),
         });
@@ -90,7 +90,7 @@ impl Ends {
     pub(super) fn hidden_write(&self, unique: u64, target: Target, offset: u64, len: usize, buf: AlignedBuf) {
         let (server, device, client) =
             (self.server.clone(), self.slow.device.clone(), self.slow.client.clone());
-        self.server.pool.run(move || {
+        self.server.pool_for(&target).run(move || {
             let outcome = server.write(&target, offset, &buf[..len]);
             client.blocks.bufs.put(buf);
             match outcome {

@@ -258,7 +258,7 @@ impl Connection {
 
     fn run_in_pool(&self, Request { id, target, offset, len, is_write }: Request, buf: AlignedBuf) {
         let (server, finished, waker) = (self.server.clone(), self.from_pool.0.clone(), self.waker.clone());
-        self.server.pool.run(move || {
+        self.server.pool_for(&target).run(move || {
             let outcome = match is_write {
                 true => server.write(&target, offset, &buf).map(|()| Vec::new()),
                 false => server.read(&target, offset, len),

@@ -97,6 +97,7 @@ pub(crate) struct RedirectServer {
     owner: RwLock<Option<Arc<Owner>>>,
     /// For I/O that may block. It must never wait behind this node's own requests, which may wait for it.
     pub(crate) pool: csv_sys::pool::Pool,
+    file_pool: csv_sys::pool::Pool,
 }
 
 struct Owner {
@@ -122,7 +123,13 @@ pub(crate) struct Open {
 impl RedirectServer {
     pub(crate) fn new(client: Arc<VolumeClient>) -> Arc<RedirectServer> {
         let pool = csv_sys::pool::Pool::new("csvfs-hidden", 128);
-        Arc::new(RedirectServer { client, owner: RwLock::default(), pool })
+        let file_pool = csv_sys::pool::Pool::new("csvfs-served", 128);
+        Arc::new(RedirectServer { client, owner: RwLock::default(), pool, file_pool })
+    }
+
+    /// I/O to a file may wait for a recall, and the recall for I/O to the LUN. So they share no threads.
+    pub(crate) fn pool_for(&self, target: &Target) -> &csv_sys::pool::Pool {
+        if target.file.is_some() { &self.file_pool } else { &self.pool }
     }
 
     /// This node coordinates the volume from now on. The result is for [`RedirectServer::close`].

@@ -209,7 +209,7 @@ impl PageWriter {
                 Some(Step::Done(())) => return Ok(()),
                 Some(Step::Waited) if self.attached.has(inode.file) => break,
                 Some(Step::Waited) => deadline = Instant::now() + self.chan.timeout(Caller::default()),
-                Some(Step::Again) => rounds += 1,
+                Some(Step::Again | Step::Overdue) => rounds += 1,
                 Some(Step::Failed) => self.blocks.failed_again(inode, &mut failed)?,
                 None => {
                     rounds += 1;

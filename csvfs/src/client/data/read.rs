@@ -89,6 +89,7 @@ impl Reader {
                 Step::Done(data) => return Ok(data),
                 Step::Again | Step::Waited => {}
                 Step::Failed => self.blocks.failed_again(inode, &mut failed)?,
+                Step::Overdue => return self.read_through_fs(caller, inode, offset, len),
             }
         }
         self.read_by_call(caller, inode, offset, len)

@@ -427,7 +427,7 @@ impl Syncer {
             }
             Err(error) => match self.path.direct_failed(&error, false)? {
                 // The coordinator's flush (which follows in any other mode) reaches the same device.
-                Moved::Done | Moved::Again => Ok(()),
+                Moved::Done | Moved::Again | Moved::Overdue => Ok(()),
                 // The device itself failed it, and no other way mends that.
                 Moved::Failed => {
                     self.device_lost();

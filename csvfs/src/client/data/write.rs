@@ -112,6 +112,7 @@ impl Writer {
                 Step::Again => rounds += 1,
                 Step::Waited => deadline = Instant::now() + self.chan.timeout(caller),
                 Step::Failed => self.blocks.failed_again(inode, &mut failed)?,
+                Step::Overdue => return self.write_through_fs(caller, inode, write),
             }
         }
         self.write_by_call(caller, inode, write)

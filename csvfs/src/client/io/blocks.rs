@@ -155,7 +155,7 @@ impl BlockIo {
             // block of a file is granted up to the end of the file.
             Blocks::Redirected(transport, target) => {
                 let read = self.redirector.read(transport, target, spot.at.0, out);
-                Ok(Redirector::done_or_again(read == Ok(out.len())))
+                Ok(Redirector::moved(target, read.map(|len| len == out.len())))
             }
         }
     }
@@ -170,9 +170,10 @@ impl BlockIo {
                 }
                 Ok(moved)
             }
-            Blocks::Redirected(transport, target) => Ok(Redirector::done_or_again(
-                self.redirector.write(transport, target, spot.at.0, data).is_ok(),
-            )),
+            Blocks::Redirected(transport, target) => {
+                let written = self.redirector.write(transport, target, spot.at.0, data);
+                Ok(Redirector::moved(target, written.map(|()| true)))
+            }
         }
     }
 

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 const REPLY_LIMIT: Duration = Duration::from_secs(5);
 /// An idle connection would cost a thread at each end.
 pub(crate) const IDLE_LIMIT: Duration = Duration::from_secs(10);
-const CHECK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_EVERY: Duration = Duration::from_millis(400);
 /// A submitter sends at most this much data itself.
 const INLINE_BYTES_MAX: usize = 128 << 10;
 
@@ -113,7 +113,8 @@ impl DataLink {
         self.is_connected.load(Ordering::Relaxed)
     }
 
-    /// Queues a job for the next [`DataLink::flush`], or returns it if the connection has ended. The callers bound the queue.
+    /// Queues a job for the next [`DataLink::flush`], or returns it if the connection has ended. A job is rejected if its target
+    /// becomes overdue while it waits.
     pub(crate) fn submit(&self, job: Job) -> Result<(), Job> {
         let mut queue = self.queue.lock();
         if queue.is_closed {
@@ -144,7 +145,7 @@ impl DataLink {
         let socket = stream.socket().clone();
         *self.wire.lock() = Some(Wire::new(stream));
         self.is_connected.store(true, Ordering::Relaxed);
-        let (mut used_at, mut is_readable) = (Instant::now(), false);
+        let (mut used_at, mut checked_at, mut is_readable) = (Instant::now(), Instant::now(), false);
         loop {
             let mut locked = self.wire.lock();
             let wire = locked.as_mut().ok_or(ErrorKind::NotConnected)?;
@@ -153,8 +154,13 @@ impl DataLink {
             }
             let (is_flushed, reply) = (wire.send(&self.queue)?, wire.receive()?);
             let oldest = wire.sent.first_key_value().map(|(_, sent)| sent.since);
-            drop(locked);
             let (now, has_reply) = (Instant::now(), reply.is_some());
+            if oldest.is_none() && !has_reply && now > used_at + IDLE_LIMIT {
+                // Under the wire's lock, so that no submitter sends in between.
+                let mut queue = self.queue.lock();
+                queue.is_closed |= queue.jobs.is_empty();
+            }
+            drop(locked);
             if let Some((sent, reply)) = reply {
                 self.complete(sent, reply);
                 used_at = now;
@@ -162,12 +168,13 @@ impl DataLink {
             if oldest.is_some_and(|since| now > since + REPLY_LIMIT) {
                 return Err(io::Error::new(ErrorKind::TimedOut, "the coordinator did not reply in time"));
             }
-            {
-                let mut queue = self.queue.lock();
-                queue.is_closed |= oldest.is_none() && queue.jobs.is_empty() && now > used_at + IDLE_LIMIT;
-                if queue.is_closed {
-                    return Ok(());
-                }
+            if self.queue.lock().is_closed {
+                return Ok(());
+            }
+            if now > checked_at + CHECK_EVERY {
+                checked_at = now;
+                let overdue = self.queue.lock().take_overdue(now);
+                overdue.into_iter().for_each(|job| job.transfer.done(Err(NotDone::Rejected)));
             }
             if !has_reply {
                 let events = if is_flushed { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };
@@ -269,6 +276,13 @@ impl Wire {
 }
 
 impl Queue {
+    fn take_overdue(&mut self, now: Instant) -> VecDeque<Job> {
+        let overdue: VecDeque<Job>;
+        (overdue, self.jobs) = self.jobs.drain(..).partition(|job| job.target.is_overdue(now));
+        self.bytes -= overdue.iter().map(|job| job.transfer.source().len()).sum::<usize>();
+        overdue
+    }
+
     fn pop(&mut self) -> Option<Job> {
         self.jobs.pop_front().inspect(|job| self.bytes -= job.transfer.source().len())
     }

@@ -43,6 +43,8 @@ pub(crate) enum Step<T> {
     Waited,
     /// See [`Moved::Failed`].
     Failed,
+    /// See [`Moved::Overdue`].
+    Overdue,
 }
 
 /// What became of a transfer of blocks.
@@ -53,6 +55,8 @@ pub(crate) enum Moved {
     Again,
     /// The LUN failed it, while the path there is good.
     Failed,
+    /// The network is too slow to move these blocks while their layout is held.
+    Overdue,
 }
 
 impl Moved {
@@ -62,6 +66,7 @@ impl Moved {
             Moved::Done => Step::Done(value),
             Moved::Again => Step::Again,
             Moved::Failed => Step::Failed,
+            Moved::Overdue => Step::Overdue,
         }
     }
 }

@@ -232,6 +232,7 @@ impl Redirector {
         for piece in out.chunks_mut(transport.piece_bytes_max()) {
             let at = offset + done as u64;
             let got = match transport {
+                _ if target.is_overdue(Instant::now()) => return Err(NotDone::Rejected),
                 Transport::Smb(pool) => {
                     pool.read_at(&target.path(), at, piece).map_err(|error| self.smb_failed(&error))?
                 }
@@ -260,6 +261,7 @@ impl Redirector {
         let step = transport.piece_bytes_max();
         let written =
             data.chunks(step).zip((offset..).step_by(step)).try_for_each(|(piece, at)| match transport {
+                _ if target.is_overdue(Instant::now()) => Err(NotDone::Rejected),
                 Transport::Smb(pool) => {
                     pool.write_at(&target.path(), at, piece).map_err(|error| self.smb_failed(&error))
                 }
@@ -283,12 +285,15 @@ impl Redirector {
 
     /// Blocks that were not moved completely are repeated, since the layout may have been recalled or the server restarted. A server
     /// that goes down can also cut a read short.
-    pub(crate) fn done_or_again(is_complete: bool) -> Moved {
-        if is_complete {
-            return Moved::Done;
+    pub(crate) fn moved(target: &Target, is_complete: Result<bool, NotDone>) -> Moved {
+        match is_complete {
+            Ok(true) => Moved::Done,
+            Err(NotDone::Rejected) if target.is_overdue(Instant::now()) => Moved::Overdue,
+            Ok(false) | Err(_) => {
+                std::thread::sleep(RETRY_PAUSE);
+                Moved::Again
+            }
         }
-        std::thread::sleep(RETRY_PAUSE);
-        Moved::Again
     }
 
     /// SMB does not work and will not by itself: for a while redirected data goes by the control protocol.

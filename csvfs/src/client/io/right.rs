@@ -16,6 +16,11 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+/// I/O to the LUN holds a layout, and a node that returns one late is fenced. This and the time for a reply stay below the default
+/// `recall_ms`.
+const SEND_LIMIT: Duration = Duration::from_secs(3);
 
 /// What a redirected I/O addresses, and under which right.
 #[derive(Debug, Clone)]
@@ -24,9 +29,15 @@ pub(crate) struct Target {
     pub(super) right: u64,
     /// `None` for the LUN.
     pub(super) file: Option<FileId>,
+    since: Instant,
 }
 
 impl Target {
+    /// True if nothing more may be sent to it, because its layout has been held for too long.
+    pub(super) fn is_overdue(&self, now: Instant) -> bool {
+        self.file.is_none() && now > self.since + SEND_LIMIT
+    }
+
     /// Its name on the SMB share.
     pub(super) fn path(&self) -> String {
         let right = if self.right == 0 { String::new() } else { format!("-{}", self.right) };
@@ -76,7 +87,7 @@ impl RedirectRight {
     pub(super) fn target(&self, file: Option<FileId>) -> Target {
         let mut state = self.state.lock();
         state.used = true;
-        Target { token: state.token.clone(), right: state.number, file }
+        Target { token: state.token.clone(), right: state.number, file, since: Instant::now() }
     }
 
     /// Goes on to the next right, unless that has been asked for already; its number is to be asked for.
@@ -107,6 +118,17 @@ impl RedirectRight {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_target_under_a_layout_expires() {
+        let right = RedirectRight::default();
+        let (lun, file) = (right.target(None), right.target(Some(FileId::default())));
+        let late = Instant::now() + 2 * SEND_LIMIT;
+        assert_eq!(
+            [lun.is_overdue(lun.since), lun.is_overdue(late), file.is_overdue(late)],
+            [false, true, false]
+        );
+    }
 
     fn reply(errno: Errno) -> Result<proto::Reply, Errno> {
         Ok(proto::Reply { errno: errno.raw_os_error(), ..proto::Reply::default() })
