@@ -60,7 +60,8 @@ fn run(fs: &str) -> anyhow::Result<()> {
     let mut rng = Rng::new(seed ^ 0xfa17);
     let faults = Cell::new(0u32);
     driver.run(steps(), |step| {
-        if rng.one_in(FAULT_EVERY) {
+        // An early fault could keep n1 from direct I/O for the whole run.
+        if step >= 200 && rng.one_in(FAULT_EVERY) {
             let what = disturb(&lab, &mut rng)?;
             faults.set(faults.get() + 1);
             println!("step {step}: {what}");
