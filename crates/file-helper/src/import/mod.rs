@@ -108,7 +108,7 @@ impl Import {
             file.set_len(size_bytes)?;
             qemu_img.small_extents(source.top(), |extents| crate::bulk::announce(file, extents.into_iter()))
         } else {
-            let show = |percent| report(Progress { step: Step::Allocating, percent: Some(percent) });
+            let show = |percent| announce(report, Step::Allocating, Some(percent)).map_err(io::Error::other);
             crate::bulk::allocate(file, size_bytes, show).map(|()| true).map_err(Into::into)
         };
         // Space that grows with the writes is allocated best in their order.
