@@ -165,21 +165,41 @@ fn connect(dir: &Path, labs: [&Lab; 2]) -> Result<()> {
     Ok(())
 }
 
-#[test]
-#[ignore = "needs sshd: make test-backups"]
-fn a_site_fails_over_and_back() -> Result<()> {
+/// Also returns the directory of the `ssh` that connects them.
+fn two_sites(replica_volume: &str) -> Result<(tempfile::TempDir, Lab, Lab)> {
     ["sshd", "socat"].into_iter().for_each(csv_test_support::unless_installed);
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
     let path = format!("{}:{}", dir.path().display(), std::env::var("PATH")?);
-    let site = |name| {
-        up(Setup::new(name, &["--nodes", "1", "--size", "1G"]).without_quarantine("csvd is killed").env(
-            "PATH",
-            &path,
-            "ssh needs its configuration",
-        ))
+    let site = |name, volume| {
+        up(Setup::new(name, &["--nodes", "1", "--size", "1G", "--volume", volume])
+            .without_quarantine("csvd is killed")
+            .env("PATH", &path, "ssh needs its configuration"))
     };
-    let (one, two) = (site("first")?, site("second")?);
+    let (one, two) = (site("first", "Volume1")?, site("second", replica_volume)?);
     connect(dir.path(), [&one, &two])?;
+    Ok((dir, one, two))
+}
+
+#[test]
+#[ignore = "needs sshd: make test-backups"]
+fn a_failover_starts_what_ran_and_in_its_order() -> Result<()> {
+    let (dir, one, two) = two_sites("Replica")?;
+    let run = |lab: &Lab, commands: &str| {
+        sh(lab, "n1", &format!("PATH={}:$PATH; {commands}", dir.path().display()))
+    };
+    run(&one, "a_fleet_is_replicated")?;
+    run(&two, "within 90 is_planned 'template:create db:start app:start retired:start late:no-replica'")?;
+    run(&one, "csvctl vm stop retired --kill; csvctl vm remove retired --disks")?;
+    run(&two, "within 30 is_planned 'template:create db:start app:start retired:removed late:no-replica'")?;
+    one.finish()?;
+    run(&two, "the_fleet_fails_over")?;
+    two.finish()
+}
+
+#[test]
+#[ignore = "needs sshd: make test-backups"]
+fn a_site_fails_over_and_back() -> Result<()> {
+    let (dir, one, two) = two_sites("Volume1")?;
     let run = |lab: &Lab, commands: &str| {
         sh(lab, "n1", &format!("PATH={}:$PATH; {commands}", dir.path().display()))
     };

@@ -37,7 +37,7 @@ export function SiteFailover(opened: Opened): ReactNode {
         />
         <TextField
           label="VMs"
-          help="Names, separated by commas. Leave it empty for all."
+          help="Names, separated by commas. If it is empty, stopped VMs stay stopped and removed ones are skipped."
           {...bind("vms", "")}
         />
         <CheckField label="Only a test" {...bind("test", true)} />

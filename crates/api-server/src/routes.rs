@@ -3,8 +3,8 @@
 use crate::handlers::{
     access, backups, balance, balancers, batches, cluster, control, disk_compactions, disk_imports,
     disk_moves, disks, files, groups, level, libvirt, lines, moves, networks, new_volume, nodes, quorum,
-    rehearsals, renames, replicas, resources, rolling_updates, schedules, shutdown, snapshots, subvolumes,
-    types, upkeep, vm_devices, vm_edits, vms, volumes, watch,
+    rehearsals, renames, replicas, resources, rolling_updates, schedules, shutdown, sites, snapshots,
+    subvolumes, types, upkeep, vm_devices, vm_edits, vms, volumes, watch,
 };
 use crate::route::Route;
 use crate::router::{BINARY, Router, as_json, query};
@@ -326,7 +326,18 @@ fn of_copies(router: &mut Router) {
             "POST /v1/site-failovers",
             "Start VMs from their replicas. Result: a `BatchOutcome` for each.",
         ),
-        replicas::fail_over,
+        sites::fail_over,
+    );
+    router.list(
+        read("GET /v1/volumes/{name}/failover-plan", "List what a site failover would do with each VM."),
+        sites::plan,
+    );
+    router.change(
+        administer(
+            "POST /v1/volumes/{name}/site-rosters",
+            "Record the VMs of a cluster that replicates here.",
+        ),
+        sites::accept_roster,
     );
 }
 

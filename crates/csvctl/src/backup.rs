@@ -1,12 +1,11 @@
-//! `csvctl backup`, `csvctl site`, and the backup commands of `csvctl vm`.
+//! `csvctl backup`, and the backup commands of `csvctl vm`.
 
 use crate::api::{Api, path};
 use crate::output::{dash, either, since, size};
 use crate::snapshot::query;
 use anyhow::Result;
 use csv_api_client::model::{
-    BackupHold, BackupPruning, BackupVerification, BatchOutcome, NewBackup, Protection, Retention,
-    SiteFailover, VmBackup, VmRecovery,
+    BackupHold, BackupPruning, BackupVerification, NewBackup, Protection, Retention, VmBackup, VmRecovery,
 };
 use csv_types::snapshot::Owner;
 use std::path::{Path, PathBuf};
@@ -163,28 +162,6 @@ pub(crate) enum BackupCommand {
     Status,
 }
 
-#[derive(Debug, clap::Subcommand)]
-pub(crate) enum SiteCommand {
-    /// Start virtual machines from their replicas, with their own UUIDs and MAC addresses. They must be off at the other site.
-    Failover {
-        /// Names of the virtual machines [default: all that have a replica].
-        #[arg(value_name = "VM")]
-        vms: Vec<String>,
-        /// Volume that has the replicas.
-        #[arg(long)]
-        volume: String,
-        /// For one virtual machine: the replica to use [default: the newest].
-        #[arg(long, value_name = "NAME")]
-        snapshot: Option<String>,
-        /// Start copies named VM-test without a network. The replication continues.
-        #[arg(long)]
-        test: bool,
-        /// Accept properties that can run programs on a node or reach other files, and libvirt definitions.
-        #[arg(long)]
-        trust: bool,
-    },
-}
-
 pub(crate) fn back_up(api: &Api, args: &BackUpArgs) -> Result<()> {
     let order = NewBackup {
         directory: api.node_path(&args.to)?,
@@ -313,19 +290,4 @@ pub(crate) fn run(command: BackupCommand, api: &Api) -> Result<()> {
             },
         ),
     }
-}
-
-pub(crate) fn run_site(
-    SiteCommand::Failover { vms, volume, snapshot, test, trust }: SiteCommand,
-    api: &Api,
-) -> Result<()> {
-    let change = api.attempt(
-        "POST",
-        "/v1/site-failovers",
-        &SiteFailover { volume, vms, snapshot, test: Some(test), trust: Some(trust) },
-    )?;
-    let outcomes: Vec<BatchOutcome> = serde_json::from_value(change.result()).unwrap_or_default();
-    let started = |vm: &str| either(test, &format!("{vm}-test is running"), "running");
-    api.print(outcomes, ["VM", "RESULT"], |of| [of.vm.clone(), of.error.unwrap_or_else(|| started(&of.vm))])?;
-    change.check().map(drop)
 }

@@ -29,6 +29,7 @@ mod quorum;
 #[cfg(test)]
 mod reference;
 mod resource;
+mod site;
 mod snapshot;
 mod subvolume;
 mod target;
@@ -106,7 +107,7 @@ enum Command {
     Backup(backup::BackupCommand),
     /// Take virtual machines over from another site.
     #[command(subcommand)]
-    Site(backup::SiteCommand),
+    Site(site::SiteCommand),
     /// Clone a file or directory instantly. The clone takes space only where either of them changes.
     Clone(snapshot::CloneArgs),
     /// Configure other software on this host, such as iSCSI and libvirt.
@@ -198,7 +199,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Disk(command) => disk::run(command, &target, cli.json)?,
         Command::Snapshot(command) => snapshot::run(command, &target, cli.json)?,
         Command::Backup(command) => backup::run(command, &api()?)?,
-        Command::Site(command) => backup::run_site(command, &api()?)?,
+        Command::Site(command) => site::run(command, &api()?)?,
         Command::Clone(args) => snapshot::clone(&args, &api()?)?,
         Command::Host(command) => host::run(&command, &target, cli.json)?,
         Command::Events(args) => events::run(&args, &target, cli.json)?,

@@ -117,6 +117,12 @@ pub fn reachable_files(
     (files, unavailable)
 }
 
+/// The read-only disks and CDs of a built-in VM.
+#[must_use]
+pub fn read_only_disks(kind: &str, properties: &Properties) -> Vec<PathBuf> {
+    if kind == DOMAIN { Vec::new() } else { qemu::read_only_disks(properties) }
+}
+
 /// The paths at which the VM `name` may have a saved state.
 #[must_use]
 pub fn saved_files(name: &str, kind: &str, properties: &Properties) -> Vec<PathBuf> {

@@ -350,6 +350,12 @@ FILES = [
         elsewhere="`snapshot replicate` sends it in the row above",
     ),
     Row(
+        "POST /v1/volumes/{name}/site-rosters",
+        "/v1/volumes/Second/site-rosters",
+        bad={"cluster": "no ID", "vms": []},
+        elsewhere="backups.rs has a second site",
+    ),
+    Row(
         "POST /v1/volumes/{name}/received-snapshots",
         "/v1/volumes/Second/received-snapshots",
         bad={"origin": ORIGIN, "directory": "missing"},

@@ -194,7 +194,7 @@ pub struct SiteFailover {
     /// Where the replicas are. The VMs get their disks there.
     #[serde(deserialize_with = "typed::trimmed")]
     pub volume: String,
-    /// Defaults to all that have a replica.
+    /// These are started whatever their state at the other site. Without any, the volume's failover plan applies.
     #[serde(default)]
     pub vms: Vec<String>,
     /// For one VM: the replica to use. Defaults to the newest.

@@ -10,7 +10,7 @@ use csv_api_client::model::{
 use csv_api_client::text::word;
 use csv_tasks::runner::Job;
 use csv_tasks::{LOOK_EVERY, Running, edits, names, tasks};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Keeps the result within the record of a task.
 const VMS_MAX: usize = 500;
@@ -34,22 +34,47 @@ pub(crate) fn run(call: &Call, mut batch: VmBatch) -> Result<Change> {
     batch.to.iter().try_for_each(|to| names::node_id(&db, to).map(drop)).map_err(Problem::invalid)?;
     let verb = word(batch.action);
     let title = format!("{}{} {} VMs", verb[..1].to_uppercase(), &verb[1..], batch.vms.len());
-    for_each(call, title, (batch.vms.clone(), width(batch.action)), move |call| request(call, &batch))
+    let selection = Selection { vms: batch.vms.clone(), width: width(batch.action), ..Selection::default() };
+    for_each(call, title, selection, move |call| request(call, &batch))
 }
 
-/// Makes `request` about each of `vms`, with `width` of their tasks running at a time.
+#[derive(Debug, Default)]
+pub(super) struct Selection {
+    pub(super) vms: Vec<String>,
+    /// The tasks that run at a time.
+    pub(super) width: usize,
+    /// For a VM, the earlier ones of `vms` whose tasks must have ended before its own begins.
+    pub(super) after: BTreeMap<String, Vec<String>>,
+    pub(super) notes: Vec<String>,
+}
+
+impl Selection {
+    /// Takes the first of `waiting` that can begin beside `begun`.
+    fn next(&self, waiting: &mut VecDeque<String>, begun: &[(String, String)]) -> Option<String> {
+        let mut pending = BTreeSet::from_iter(begun.iter().map(|(vm, _)| vm));
+        let at = waiting.iter().take_while(|_| begun.len() < self.width).position(|vm| {
+            let is_ready = !self.after.get(vm).into_iter().flatten().any(|other| pending.contains(other));
+            pending.insert(vm);
+            is_ready
+        })?;
+        waiting.remove(at)
+    }
+}
+
+/// Makes `request` about each VM.
 pub(super) fn for_each(
     call: &Call,
     title: String,
-    (vms, width): (Vec<String>, usize),
+    selection: Selection,
     request: impl Fn(&Call) -> Result<Change> + Send + 'static,
 ) -> Result<Change> {
-    if !(1..=VMS_MAX).contains(&vms.len()) {
-        return Err(Problem::invalid(format!("select 1 to {VMS_MAX} VMs, not {}", vms.len())));
+    if !(1..=VMS_MAX).contains(&selection.vms.len()) {
+        return Err(Problem::invalid(format!("select 1 to {VMS_MAX} VMs, not {}", selection.vms.len())));
     }
     let each = Call { uri: Default::default(), ..call.clone() };
     call.job(Job { title, can_cancel: true, ..Job::default() }, move |_, task| {
-        report(task, &carry_out(&each, &vms, width, task, &request))
+        task.note(selection.notes.clone());
+        report(task, &carry_out(&each, &selection, task, &request))
     })
 }
 
@@ -68,14 +93,13 @@ fn request(call: &Call, batch: &VmBatch) -> Result<Change> {
 /// After a cancellation, the VMs that have had their request are still awaited.
 fn carry_out(
     call: &Call,
-    vms: &[String],
-    width: usize,
+    selection @ Selection { vms, .. }: &Selection,
     task: &Running,
     request: &dyn Fn(&Call) -> Result<Change>,
 ) -> Vec<(String, Result<()>)> {
-    let (mut waiting, mut begun, mut outcomes) = (VecDeque::from(vms.to_vec()), Vec::new(), Vec::new());
+    let (mut waiting, mut begun, mut outcomes) = (VecDeque::from(vms.clone()), Vec::new(), Vec::new());
     while !waiting.is_empty() || !begun.is_empty() {
-        while let Some(vm) = (begun.len() < width).then(|| waiting.pop_front()).flatten() {
+        while let Some(vm) = selection.next(&mut waiting, &begun) {
             let change = task.node().check_wanted().and_then(|()| request(&call.about(&vm)));
             match change.inspect(|change| task.note(change.notes.clone())).map(|change| change.task) {
                 Ok(Some(own)) => begun.push((vm, own.id)),

@@ -28,6 +28,7 @@ pub(crate) mod resources;
 pub(crate) mod rolling_updates;
 pub(crate) mod schedules;
 pub(crate) mod shutdown;
+pub(crate) mod sites;
 pub(crate) mod snapshots;
 pub(crate) mod subvolumes;
 pub(crate) mod types;

@@ -1,14 +1,13 @@
-//! Received snapshots, their verification, and the failover to this site.
+//! Received snapshots, and their verification.
 
-use super::{batches, snapshots};
+use super::snapshots;
 use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{
-    Change, Problem, ReceivedSnapshot, ReplicaVerification, Retention, Role, SiteFailover, SnapshotOffer,
+    Change, Problem, ReceivedSnapshot, ReplicaVerification, Retention, Role, SnapshotOffer,
 };
 use csv_file_helper::replication::Destination;
-use csv_tasks::kinds::recover_vm::{Mode, RecoverVm};
 use csv_tasks::runner::Job;
 use csv_tasks::snapshots::replicas;
 use csv_tasks::snapshots::schedule::Plan;
@@ -16,11 +15,6 @@ use csv_tasks::snapshots::sets::{self, Part};
 use csv_tasks::snapshots::store::{Store, retrying};
 use csv_tasks::volumes;
 use csv_types::snapshot::Request;
-use std::collections::BTreeMap;
-use uuid::Uuid;
-
-/// The VMs whose disks are cloned at a time. The cluster limits its starts by itself.
-const FAILOVER_WIDTH: usize = 16;
 
 /// Prunes before the transfer, so that lowering the retention relieves a full volume.
 pub(crate) fn offer(call: &Call, SnapshotOffer { origin, base, retention }: SnapshotOffer) -> Result<Change> {
@@ -110,81 +104,5 @@ pub(crate) fn verify(call: &Call, ReplicaVerification { to, mibps }: ReplicaVeri
         (format!("Verify snapshot {} on {to}", call.name()), vec![sets::reading(&part.volume, call.name())]);
     call.job(Job { title, can_cancel: true, claims, ..Job::default() }, move |_, task| {
         replicas::verify(task, &part, &to, mibps)?
-    })
-}
-
-/// The replica of one VM to start from. `parts` are in the order of their arrival.
-fn newest<'a>(parts: &'a [Part], named: Option<&str>, now_unix_ms: u64) -> Result<&'a Part> {
-    if let Some(name) = named {
-        return parts.iter().find(|part| part.label().name == name).ok_or_else(|| {
-            Problem::not_found(format!("it has no replica {name:?}; see `csvctl snapshot list`"))
-        });
-    }
-    let last = &parts[parts.len() - 1];
-    match replicas::latest_by_date(parts, now_unix_ms) {
-        Some(other) if other.label().created_unix_ms > last.label().created_unix_ms => {
-            let detail = format!(
-                "its replica {} has arrived last, but {} has a later date",
-                last.label().name,
-                other.label().name
-            );
-            Err(Problem::new(ProblemKind::Conflict, detail, "Choose one with --snapshot."))
-        }
-        Some(_) | None => Ok(last),
-    }
-}
-
-pub(crate) fn fail_over(
-    call: &Call,
-    SiteFailover { volume, mut vms, snapshot, test, trust }: SiteFailover,
-) -> Result<Change> {
-    let db = call.node().fresh_db()?;
-    let (volume, mut by_id) =
-        (volumes::named(&db, &volume)?.name.clone(), BTreeMap::<(Option<Uuid>, String), Vec<Part>>::new());
-    for part in replicas::received(call.node(), &db, &volume)? {
-        let Some(vm) = &part.label().vm else { continue };
-        by_id
-            .entry((vm.id, if vm.id.is_some() { String::new() } else { vm.name.clone() }))
-            .or_default()
-            .push(part);
-    }
-    // A VM has the name of its newest replica. Of namesakes, the one that has arrived last has replaced the others.
-    let mut series = Vec::from_iter(by_id.into_values());
-    series.sort_by_key(|parts| parts.last().and_then(|part| part.label().arrival));
-    let series = BTreeMap::from_iter(
-        series.into_iter().filter_map(|parts| Some((parts.last()?.label().vm.as_ref()?.name.clone(), parts))),
-    );
-    if let Some(of) = vms
-        .iter()
-        .find(|name| !series.contains_key(*name))
-        .map(String::as_str)
-        .or(series.is_empty().then_some("any VM"))
-    {
-        return Err(Problem::not_found(format!(
-            "{volume} has no replica of {of}; see `csvctl snapshot list --volume {volume}`"
-        )));
-    }
-    vms = series.keys().filter(|name| vms.is_empty() || vms.contains(name)).cloned().collect();
-    if snapshot.is_some() && vms.len() > 1 {
-        return Err(Problem::invalid("a snapshot can be chosen for only one VM"));
-    }
-    let title = format!(
-        "{} {} VMs on {volume}",
-        if test == Some(true) { "Test the failover of" } else { "Fail over" },
-        vms.len()
-    );
-    batches::for_each(call, title, (vms, FAILOVER_WIDTH), move |call| {
-        let (db, name) = (call.node().fresh_db()?, call.name());
-        let part = newest(&series[name], snapshot.as_deref(), call.node().view()?.now_unix_ms)?;
-        let target = if test == Some(true) {
-            (format!("{name}-test"), Mode::Isolated)
-        } else {
-            (name.to_owned(), Mode::Original)
-        };
-        call.begin(&RecoverVm::from_replica(&db, target, part)?.checked(
-            call.node(),
-            &db,
-            trust == Some(true),
-        )?)
     })
 }

@@ -3,7 +3,7 @@
 use super::{Destination, Digests, Token, Transfer, digests, id_of, newest_base};
 use crate::pace::Pace;
 use anyhow::{Context as _, Result, bail};
-use csv_api_client::model::{Problem, Retention, Snapshot};
+use csv_api_client::model::{Problem, Retention, SiteRoster, Snapshot};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -127,6 +127,13 @@ impl Link {
         self.start("receive", vec!["--status".to_owned()])?.reply("the destination could not be queried")
     }
 
+    fn report(&self, roster: &SiteRoster) -> Result<()> {
+        let mut peer = self.start("receive", vec!["--roster".to_owned()])?;
+        let sent = peer.0.stdin.take().context("no pipe")?.write_all(&serde_json::to_vec(roster)?);
+        peer.finish("the destination did not accept them; it needs this release too")?;
+        Ok(sent?)
+    }
+
     /// `meter` gets the pipe, and the bytes to expect if they are known. See [`Transfer::send`] for `confirm`.
     pub fn push<W: Write>(
         &self,
@@ -183,6 +190,8 @@ pub enum LinkJob {
     Status(Link),
     /// `()`.
     Push { link: Link, transfer: Transfer, status: Status, keep: Retention },
+    /// `()`.
+    Report { link: Link, roster: SiteRoster },
     /// [`Comparison`].
     Compare { link: Link, snapshot: Snapshot, mibps: Option<u32> },
 }
@@ -218,6 +227,7 @@ impl LinkJob {
                 let meter = |pipe, expected_bytes| Reporting { pipe, expected_bytes, bytes: 0 };
                 link.push((transfer, &status), Some(&keep), meter, || Ok(())).map(|()| Value::Null)
             }
+            LinkJob::Report { link, roster } => link.report(&roster).map(|()| Value::Null),
             LinkJob::Compare { link, snapshot, mibps } => {
                 link.compare(&snapshot, mibps).map(|found| json!(found))
             }

@@ -9,12 +9,12 @@ use crate::pursuit::Pursuit;
 use crate::snapshots::sets::{self, Part};
 use crate::snapshots::store::Store;
 use crate::snapshots::undo::{UndoSnapshot, make_room};
+use crate::snapshots::vm::Policies;
 use crate::snapshots::{replicas, stamp};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running, names, paths, usage, volumes};
-use csv_api_client::model::Problem;
-use csv_api_client::model::ProblemKind;
-use csv_cluster::db::{Access, Claim, ClusterDb, Command};
+use csv_api_client::model::{Problem, ProblemKind, RosterVm};
+use csv_cluster::db::{Access, Claim, ClusterDb, Command, GroupPolicy};
 use csv_file_helper::backup::{BackupJob, Listed, SavedFile};
 use csv_file_helper::files::{Intent, Operation, Placement, RestoreQuery, Staged, User, VmFilesJob};
 use csv_types::snapshot::{DIRECTORY, Key, Request, VmLabel};
@@ -63,6 +63,9 @@ pub struct RecoverVm {
     /// The most space that each file of a backup needs, by [`SavedFile::original`].
     #[serde(default)]
     bytes: BTreeMap<String, u64>,
+    /// A replica's VM is only created.
+    #[serde(default)]
+    stays_stopped: bool,
 }
 
 impl RecoverVm {
@@ -176,7 +179,24 @@ impl RecoverVm {
             renames: Renames::new(),
             undo: None,
             bytes: BTreeMap::new(),
+            stays_stopped: false,
         }
+    }
+
+    /// Gives a new original the start policies that its site has reported.
+    #[must_use]
+    pub fn as_reported(mut self, vm: Option<&RosterVm>, stays_stopped: bool) -> RecoverVm {
+        if let (Some(vm), Mode::Original) = (vm, self.mode) {
+            let group = GroupPolicy {
+                priority: vm.priority,
+                start_after: vm.start_after.clone(),
+                start_after_delay_ms: vm.start_after_delay_ms.unwrap_or(0),
+                start_after_agent_ms: vm.start_after_agent_ms.unwrap_or(0),
+                ..GroupPolicy::default()
+            };
+            self.label.policies = Some(json!(Policies { group, ..Policies::default() }));
+        }
+        RecoverVm { stays_stopped, ..self }
     }
 
     /// Checks what needs no file. Without `is_trusted`, a privileged property must be one that the VM has already.
@@ -336,6 +356,7 @@ impl RecoverVm {
                 placed.push(placement);
             }
         }
+        self.map_read_only_disks(task, &db);
         self.undo = survey.plan(
             task,
             (&db, &self.name),
@@ -343,6 +364,22 @@ impl RecoverVm {
             self.files.values().map(|file| &file.volume),
         )?;
         edits::rehearse(&db, &self.definition(&db)?).map(|()| Flow::Next)
+    }
+
+    /// A copy has no read-only disks, such as ISO images. One whose volume does not exist here gets the same path on the VM's volume.
+    fn map_read_only_disks(&mut self, task: &Running, db: &ClusterDb) {
+        let Some(volume) = self.files.values().next().map(|file| &file.volume) else { return };
+        for path in vm_copy::read_only_disks(&self.label.kind, &self.label.properties) {
+            let Ok(mut below) = path.strip_prefix(&task.node().config().mount_dir).map(Path::iter) else {
+                continue;
+            };
+            if below.next().is_some_and(|name| db.find_directory(&name.to_string_lossy()).is_none()) {
+                let mapped = paths::absolute(task, volume, &below.as_path().to_string_lossy());
+                let [path, mapped] = [&path, &mapped].map(|path| path.display().to_string());
+                task.note(Some(format!("the volume of {path} does not exist here, so the VM uses {mapped}")));
+                self.renames.entry(path).or_insert(mapped);
+            }
+        }
     }
 
     /// Plans the new file for `original`, and creates its directories.
@@ -506,7 +543,7 @@ impl RecoverVm {
         // Ends the reservation, so that the VM can start.
         self.files.clear();
         task.note(is_failover.then(|| format!("its disks are from the replica {from}")));
-        Ok(if is_failover { Flow::Next } else { Flow::Done })
+        Ok(if is_failover && !self.stays_stopped { Flow::Next } else { Flow::Done })
     }
 
     fn start(&mut self, task: &Running) -> Result<Flow> {

@@ -3,6 +3,7 @@
 mod alerts;
 pub mod diff;
 mod due;
+pub mod failover_plan;
 mod freeze;
 #[cfg(test)]
 mod limit_tests;
@@ -10,6 +11,8 @@ pub(crate) mod relief;
 pub mod replicas;
 #[cfg(test)]
 mod retention_model;
+pub mod roster;
+mod roster_sender;
 pub mod schedule;
 #[cfg(test)]
 mod schedule_tests;

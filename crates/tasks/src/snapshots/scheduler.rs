@@ -2,6 +2,7 @@
 //! for everything else. All progress is in the database, so another node continues from there.
 
 use super::due::{Situation, Work};
+use super::roster_sender::RosterSender;
 use super::schedule::{self, Plan};
 use super::undo;
 use crate::kinds::back_up_vm::BackUpVm;
@@ -36,6 +37,7 @@ struct Scheduler<'a> {
 pub fn run(node: &Arc<dyn Backend>, full_volumes: impl Fn() -> Vec<(String, u64)>) -> ! {
     let mut scheduler = Scheduler { node, attempts: BTreeMap::new(), prunings: BTreeMap::new() };
     let (mut has_queue, mut pruned_at) = (false, Instant::now());
+    let mut rosters = RosterSender::default();
     loop {
         let (began, tasks) = (Instant::now(), scheduler.tasks());
         // A queue moves on as soon as a task has ended.
@@ -47,6 +49,7 @@ pub fn run(node: &Arc<dyn Backend>, full_volumes: impl Fn() -> Vec<(String, u64)
         has_queue = scheduler.begin_due(leads).unwrap_or(false);
         if leads && pruned_at.elapsed() >= POLL {
             let _retried = scheduler.begin_prunings(&full_volumes());
+            node.db().into_iter().for_each(|db| rosters.poll(node, &db));
             pruned_at = Instant::now();
         }
     }

@@ -15,6 +15,11 @@ pub(crate) fn state_files(properties: &Properties) -> Result<(Vec<PathBuf>, Vec<
     Ok((disks, variables.filter(|_| config.firmware != Firmware::Bios).collect()))
 }
 
+pub(crate) fn read_only_disks(properties: &Properties) -> Vec<PathBuf> {
+    let disks = Config::read(properties).map(|config| config.disks).unwrap_or_default();
+    disks.into_iter().filter(|disk| disk.readonly).map(|disk| disk.path).collect()
+}
+
 pub(super) fn join_commas(parts: impl Iterator<Item = String>) -> String {
     parts.map(|part| part.replace(',', ",,")).collect::<Vec<_>>().join(",")
 }

@@ -115,7 +115,9 @@ pub use change::{changed, devices, mac_addresses, moved, pluggable_bus};
 pub(crate) use command::has_kvm;
 use config::Config;
 pub use config::{GENERATION_ID, HOTPLUG, IDENTITY, TABLET, VHOST_NET};
-pub(crate) use copy::{clone_properties, privileged, restored_properties, state_files, without_network};
+pub(crate) use copy::{
+    clone_properties, privileged, read_only_disks, restored_properties, state_files, without_network,
+};
 use csv_resource_api::api::{Context, Failure, Resource, ResourceType, Spec, TypeInfo};
 pub use disk::EMPTY as EMPTY_DRIVE;
 pub(crate) use disk::Format;
