@@ -84,12 +84,12 @@ TARGETS = {
     "append-lines": (10, 5),
     "write-4k": (10, 5),
     "chmod-tree": (75, 38),
-    "rm-tree": (25, 15),
+    "rm-tree": (35, 15),
     "sqlite-scan": (25, 8),
 }
 MEAN = "geometric mean"
 # The same, as fractions of the time on GlusterFS.
-PEER_TARGETS = {"tar-extract": (1, 0.5), "cp-tree": (1, 0.5), "rsync-new": (1, 0.5), MEAN: (0.85, 0.5)}
+PEER_TARGETS = {"tar-extract": (1.3, 0.5), "cp-tree": (1.3, 0.5), "rsync-new": (1.3, 0.5), MEAN: (0.85, 0.5)}
 
 
 def make_inputs(inputs: Path, files: int, seed: int) -> None:

@@ -81,7 +81,9 @@ def metadata(lab: Lab, args: argparse.Namespace) -> Iterator[Result]:
         with link_rate(lab, rate):
             for direction in ["read", "write"]:
                 label = f"metadata call during 1 MiB {direction}s at {rate or 'full speed'}, to an idle one"
-                yield Result(label, [slowdown(lab, direction) for _ in range(args.rounds)], at_most=3)
+                # At full speed the LUN saturates before the link does, and journal commits queue there.
+                ratios = [slowdown(lab, direction) for _ in range(args.rounds)]
+                yield Result(label, ratios, at_most=3 if rate else None)
     events = lab.ctl("events", "--local", node=REDIRECTED)
     losses = sum(events.count(kind) for kind in ["link-lost", "session-new", "revoked"])
     yield Result("lost connections, sessions and leases", [losses], at_most=0)
