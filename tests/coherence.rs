@@ -128,7 +128,7 @@ fn in_trouble(fs: &str, short: bool) -> anyhow::Result<()> {
     let mut checker =
         Checker::new(nodes.iter().map(|node| node as &dyn Node).collect(), Ways::chosen()?, seed)?;
     let mut rng = Rng::new(seed ^ 0x7120_b1e5);
-    let began = Instant::now();
+    let (began, burst) = (Instant::now(), number("CSV_TEST_BURST").unwrap_or(1).max(1));
     for round in 1.. {
         // Each kind once, then at random.
         let trouble = match troubles.get(round - 1) {
@@ -137,20 +137,24 @@ fn in_trouble(fs: &str, short: bool) -> anyhow::Result<()> {
         };
         let around =
             [0, 1].map(|_| Duration::from_millis(around_ms / 6 + rng.below(around_ms - around_ms / 6)));
-        let mut said = String::new();
+        let mut said = Vec::new();
         let mut strike = |shared: &Shared| {
             std::thread::sleep(around[0]);
-            said = (trouble.strike)(&mut Scene { lab: &lab, rng: &mut rng, shared })?;
-            trouble::healthy(&lab)?;
-            std::thread::sleep(around[1]);
+            for _ in 0..burst {
+                let transport = lab.state("n3")?.control;
+                let what = (trouble.strike)(&mut Scene { lab: &lab, rng: &mut rng, shared })?;
+                said.push(format!("over {transport}: {what}"));
+                trouble::healthy(&lab)?;
+                std::thread::sleep(around[1]);
+            }
             Ok(())
         };
-        let (at, transport) = (began.elapsed().as_secs(), lab.state("n3")?.control);
+        let at = began.elapsed().as_secs();
         let worked = checker.work(trouble.apart, &mut strike).and_then(|()| checker.settle(trouble.lingers));
-        let told = format!("{at} s, round {round}, {} over {transport}: {said}", trouble.name);
+        let told = format!("{at} s, round {round}, {} {}", trouble.name, said.join("\n    "));
         println!("{told}");
         worked.with_context(|| format!("after {} s, seed {seed}, {told}", began.elapsed().as_secs()))?;
-        let has_enough = number("CSV_TEST_FAULTS").is_some_and(|faults| round as u64 >= faults);
+        let has_enough = number("CSV_TEST_FAULTS").is_some_and(|faults| round as u64 * burst >= faults);
         if has_enough || began.elapsed() >= time && (!short || round >= troubles.len()) {
             break;
         }

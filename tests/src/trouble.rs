@@ -231,7 +231,7 @@ fn transport(at: &mut Scene<'_>) -> Result<String> {
 /// Breaks what carries the data of n3. Only a data connection has the bulk type of service.
 fn worker(at: &mut Scene<'_>) -> Result<String> {
     let times = 2 + at.rng.below(4);
-    let kill = "pkill -KILL -x csv-smbc; for from in $(ss -HtnO --tos | awk '/tos:0x8/ { print $4 }'); do ss -tK src $from; done; true";
+    let kill = "pkill -KILL -x csv-smbc || true; for from in $(ss -HtnO --tos | awk '/tos:0x8/ { print $4 }'); do ss -tK src $from; done; true";
     for _ in 0..times {
         at.lab.sh("n3", kill)?;
         at.sleep(50, 400);
