@@ -158,6 +158,7 @@ the_fleet_fails_over() {
     equal "$(group app '[.priority, .policy.start_after]')" '[3000,["db"]]'
     (($(group db .since_unix_ms) <= $(group app .since_unix_ms)))
     equal "$(csvctl --json vm disks app | jq -r '.[1].path')" /ClusterStorage/Replica/tools.iso
+    refused 'belongs to this cluster' site failover template --volume Replica
     csvctl site failover retired --volume Replica
     equal "$(group retired .state)" '"online"'
 }

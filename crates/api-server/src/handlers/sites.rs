@@ -103,8 +103,11 @@ fn select(
         skipped.iter().all(|(action, _)| of.action() != *action)
             && (named.is_empty() || named.contains(&of.name))
     });
-    if all.is_empty() {
-        let detail = format!("every VM on {volume} is {}", notes.join("; "));
+    // The administrator may have stopped them all for this failover.
+    if named.is_empty() && all.iter().all(|of| of.action() != FailoverAction::Start) {
+        let detail = format!(
+            "none of the VMs on {volume} was running when its site last reported; see `csvctl site plan`"
+        );
         return Err(Problem::new(ProblemKind::Conflict, detail, "Name the VMs to start."));
     }
     Ok((all, notes))

@@ -25,6 +25,8 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+/// The most that a group's policy holds.
+const START_AFTER_MAX: usize = 32;
 const TRUST: &str = "If you trust everyone who could have changed the copy, repeat the command with --trust.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -189,7 +191,7 @@ impl RecoverVm {
         if let (Some(vm), Mode::Original) = (vm, self.mode) {
             let group = GroupPolicy {
                 priority: vm.priority,
-                start_after: vm.start_after.clone(),
+                start_after: vm.start_after.iter().take(START_AFTER_MAX).cloned().collect(),
                 start_after_delay_ms: vm.start_after_delay_ms.unwrap_or(0),
                 start_after_agent_ms: vm.start_after_agent_ms.unwrap_or(0),
                 ..GroupPolicy::default()
@@ -366,15 +368,19 @@ impl RecoverVm {
         edits::rehearse(&db, &self.definition(&db)?).map(|()| Flow::Next)
     }
 
-    /// A copy has no read-only disks, such as ISO images. One whose volume does not exist here gets the same path on the VM's volume.
+    /// A copy has no read-only disks, such as ISO images. One whose volume does not exist here gets the same path on the VM's volume,
+    /// or on the one where the VM has it already, as in a failback.
     fn map_read_only_disks(&mut self, task: &Running, db: &ClusterDb) {
         let Some(volume) = self.files.values().next().map(|file| &file.volume) else { return };
+        let own = db.resources.get(&self.name).map(|vm| vm_copy::read_only_disks(&vm.kind, &vm.properties));
         for path in vm_copy::read_only_disks(&self.label.kind, &self.label.properties) {
             let Ok(mut below) = path.strip_prefix(&task.node().config().mount_dir).map(Path::iter) else {
                 continue;
             };
             if below.next().is_some_and(|name| db.find_directory(&name.to_string_lossy()).is_none()) {
-                let mapped = paths::absolute(task, volume, &below.as_path().to_string_lossy());
+                let known = own.iter().flatten().find(|own| own.ends_with(below.as_path())).cloned();
+                let mapped = known
+                    .unwrap_or_else(|| paths::absolute(task, volume, &below.as_path().to_string_lossy()));
                 let [path, mapped] = [&path, &mapped].map(|path| path.display().to_string());
                 task.note(Some(format!("the volume of {path} does not exist here, so the VM uses {mapped}")));
                 self.renames.entry(path).or_insert(mapped);

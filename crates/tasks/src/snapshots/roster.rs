@@ -1,8 +1,9 @@
 //! The list of its VMs that a cluster sends to its second site, and the records that the second site keeps of it. Nothing here does I/O.
 
+use crate::edits::is_wanted;
 use crate::{Result, names};
 use csv_api_client::model::{Problem, RosterVm, SiteRoster};
-use csv_cluster::db::{ClusterDb, Command, Resource};
+use csv_cluster::db::{Claim, ClusterDb, Command, Resource};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -23,8 +24,10 @@ pub struct Record {
     pub removed_unix_ms: Option<u64>,
 }
 
-/// This cluster's VMs.
+/// This cluster's VMs. One that is being rebooted counts as running.
 pub(super) fn of(db: &ClusterDb) -> SiteRoster {
+    let claims = db.operations.running.values().flat_map(|task| &task.stage.claims);
+    let restarting = Vec::from_iter(claims.filter(|claim| matches!(claim, Claim::Restart(_))));
     let mut by_group = BTreeMap::<&str, Vec<&String>>::new();
     names::machines(db).for_each(|vm| by_group.entry(&vm.group).or_default().push(&vm.name));
     let entry = |vm: &Resource| {
@@ -33,7 +36,7 @@ pub(super) fn of(db: &ClusterDb) -> SiteRoster {
         Some(RosterVm {
             id: db.vm_id(vm).to_string(),
             name: vm.name.clone(),
-            online: group.want_online && vm.want_online,
+            online: is_wanted(db, vm) || restarting.contains(&&Claim::Restart(vm.name.clone())),
             priority: group.policy.priority,
             start_after: earlier.flatten().map(|name| (*name).clone()).collect(),
             start_after_delay_ms: Some(group.policy.start_after_delay_ms).filter(|ms| *ms > 0),
