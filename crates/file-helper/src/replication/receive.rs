@@ -218,8 +218,8 @@ impl<R: Read> Receiver<R> {
         match outcome {
             Ok(_) => Ok(Staged(stage)),
             Err(error) if is_built && stage.checkpoint().is_ok() => Err(error.context(format!(
-                "interrupted; continue with `csvctl snapshot send --resume {}`, or free its space with \
-                 `csvctl snapshot receive --discard`",
+                "interrupted; pipe `csvctl snapshot send --resume {0}` into the same receive command, or free its space \
+                 by adding `--discard {0}` to that command",
                 stage.token
             ))),
             Err(error) => {
