@@ -16,7 +16,7 @@ use csv_tasks::snapshots::sets::Part;
 use csv_tasks::volumes;
 use std::collections::BTreeMap;
 
-/// The VMs whose disks are cloned at a time. The cluster limits its starts by itself.
+/// The VMs whose disks are cloned at a time. The cluster has its own limit on concurrent starts.
 const FAILOVER_WIDTH: usize = 16;
 const RECORDS_PER_COMMIT: usize = 64;
 

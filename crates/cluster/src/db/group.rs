@@ -16,6 +16,8 @@
 
 use csv_types::NodeId;
 pub use csv_types::groups::PRIORITY_MAX;
+/// Classes of anti-affinity, and groups in `start_after`, of one group.
+pub const POLICY_LIST_MAX: usize = 32;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

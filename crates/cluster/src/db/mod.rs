@@ -47,7 +47,7 @@ pub use csv_types::hidden::is_secret;
 pub use events::{Event, EventKind, Events, Level, NewEvent};
 pub use group::{
     AntiAffinity, Failback, Group, GroupFailure, GroupPolicy, GroupState, MoveCause, MoveKind,
-    PRIORITY_DEFAULT, PRIORITY_MAX,
+    POLICY_LIST_MAX, PRIORITY_DEFAULT, PRIORITY_MAX,
 };
 pub use growth::Growth;
 pub use key::{KeyParts, parse_key, parse_own_key, reservation_key};

@@ -14,7 +14,7 @@ use crate::snapshots::{replicas, stamp};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running, names, paths, usage, volumes};
 use csv_api_client::model::{Problem, ProblemKind, RosterVm};
-use csv_cluster::db::{Access, Claim, ClusterDb, Command, GroupPolicy};
+use csv_cluster::db::{Access, Claim, ClusterDb, Command, GroupPolicy, POLICY_LIST_MAX};
 use csv_file_helper::backup::{BackupJob, Listed, SavedFile};
 use csv_file_helper::files::{Intent, Operation, Placement, RestoreQuery, Staged, User, VmFilesJob};
 use csv_types::snapshot::{DIRECTORY, Key, Request, VmLabel};
@@ -25,8 +25,6 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// The most that a group's policy holds.
-const START_AFTER_MAX: usize = 32;
 const TRUST: &str = "If you trust everyone who could have changed the copy, repeat the command with --trust.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -191,7 +189,7 @@ impl RecoverVm {
         if let (Some(vm), Mode::Original) = (vm, self.mode) {
             let group = GroupPolicy {
                 priority: vm.priority,
-                start_after: vm.start_after.iter().take(START_AFTER_MAX).cloned().collect(),
+                start_after: vm.start_after.iter().take(POLICY_LIST_MAX).cloned().collect(),
                 start_after_delay_ms: vm.start_after_delay_ms.unwrap_or(0),
                 start_after_agent_ms: vm.start_after_agent_ms.unwrap_or(0),
                 ..GroupPolicy::default()

@@ -6,7 +6,7 @@ use super::super::command::Answer;
 use super::super::events::EventKind;
 use super::super::group::{
     Failback, GROUP_FAILURES_MAX, Group, GroupFailure, GroupPolicy, GroupState, MoveCause, MoveKind,
-    PRIORITY_MAX,
+    POLICY_LIST_MAX, PRIORITY_MAX,
 };
 use super::super::refused::Refused;
 use super::super::resource::{ResourceState, ResourceStatus, WHY_BYTES_MAX};
@@ -16,8 +16,6 @@ use crate::migrate::Rules;
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Classes of anti-affinity, and groups in `start_after`, of one group.
-const POLICY_LIST_MAX: usize = 32;
 const MINUTES_PER_DAY: u16 = 1440;
 const PERIOD_MS: std::ops::RangeInclusive<u64> = 60_000..=30 * 86_400_000;
 const THRESHOLD_MAX: u32 = 1000;
