@@ -17,6 +17,8 @@ const UNUSED: Record<string, string> = {
   "DELETE /v1/lines/{id}": "called by guest/channel.ts, with a computed path",
   "POST /v1/volumes/{name}/received-snapshots": "only for `csvctl snapshot receive`",
   "POST /v1/volumes/{name}/snapshot-offers": "only for `csvctl snapshot receive`",
+  "POST /v1/volumes/{name}/site-rosters": "only for `csvctl snapshot receive`",
+  "GET /v1/volumes/{name}/failover-plan": "only for `csvctl site plan`",
   "POST /v1/disk-compactions": "only for `csvctl disk compact`; the console shows and cancels its task",
   "POST /v1/session": "csv-web calls it for /auth/password and /auth/oidc",
   "PUT /v1/rolling-updates/{id}": "only for `csvctl cluster rolling-update`",
