@@ -17,7 +17,7 @@ CARGO_TEST := $(CARGO) test $(if $(SUDO),--config 'target."cfg(unix)".runner="$(
 DOMAIN_TEST := $(CARGO) test --config 'target."cfg(unix)".runner="$(SUDO) $(CURDIR)/scripts/with-winbind-nss.sh"'
 
 .PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers bench-guests
-.PHONY: bench-copies bench-redirected bench-workloads bench-files bench-size test-guest-image test-repeats test-release lab-deps lab-build
+.PHONY: bench-copies bench-redirected bench-workloads bench-files bench-size test-guest-image test-recipes test-templates test-repeats test-release lab-deps lab-build
 .PHONY: check test test-long suites test-build test-programs test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-operations test-backups test-outages test-vm test-hosts test-hosts-again test-trouble test-upgrade test-proxmox fuzz
 
 help:
@@ -44,6 +44,8 @@ help:
 	@echo "  make test-soak      Run 1,000 random operations and faults on each of three cluster shapes (an hour)"
 	@echo "  make test-snapshots Test snapshots under 1,000 faults, with a database guest and on the oldest kernel (100 minutes)"
 	@echo "  make test-guest-image Run Debian on a thin 2 TiB image through snapshots, moves and a crash (40 minutes)"
+	@echo "  make test-recipes   Run the commands of docs/recipes.md: import an OVA, and restore a file from a backup"
+	@echo "  make test-templates Test VM templates with a Debian guest and cloud-init"
 	@echo "  make test-services  Test a file server in Active Directory, a load balancer and subvolume quotas (ten minutes)"
 	@echo "  make test-outages   Run guests through outages of the network and the array, of up to 300 s each (45 minutes)"
 	@echo "  make test-backups   Restore 30 backups of a database guest, and fail over between two labs with SSH (15 minutes)"
@@ -306,6 +308,14 @@ test-snapshots: lab-deps build
 test-guest-image: lab-deps build
 	@scripts/deps.sh hosts
 	@$(SUDO) scripts/with-xfs.sh scripts/test-guest-image.py target/release $(ARGS)
+
+test-recipes: lab-deps build
+	@scripts/deps.sh recipes
+	@$(SUDO) scripts/test-recipes.py target/release
+
+test-templates: lab-deps build
+	@scripts/deps.sh hosts
+	@$(SUDO) scripts/test-templates.py target/release
 
 test-services: lab-deps test-build
 	@scripts/deps.sh unit services
