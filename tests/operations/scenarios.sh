@@ -116,6 +116,12 @@ remove_vm_run() { csvctl vm remove "$(vm)" --disks; }
 remove_vm_done() { equal "$(vm)$(files -name 'web*')" ""; }
 remove_vm_undone() { holds newnew; }
 
+is_protected() { ! (: >>"$(disks "$(vm)" | head -n 1)") 2>/dev/null; }
+make_template_prepare() { stopped; }
+make_template_run() { csvctl vm template "$(vm)"; }
+make_template_done() { equal "$(show "$(vm)" .template)" true && is_protected && csvctl vm template "$(vm)" --revert && make_template_undone; }
+make_template_undone() { equal "$(show "$(vm)" .template)" false && ! is_protected; }
+
 rename_vm_prepare() { stopped; keep "$(vm) $(show "$(vm)" .id)"; }
 rename_vm_run() { csvctl vm rename "$(vm)" "$([ "$(vm)" = web ] && echo www || echo web)"; }
 rename_vm_done() { [ "$(vm) $(show "$(vm)" .id)" != "$(kept)" ] && kept | grep -q "$(show "$(vm)" .id)"; }

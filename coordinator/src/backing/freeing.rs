@@ -76,15 +76,27 @@ impl Freeing<'_> {
 
     /// The bytes that deleting the file would free in the window at `offset`, and the window's end. The last ends at `u64::MAX`.
     pub(crate) fn own_bytes(self, file: FileId, offset: u64) -> Result<(u64, u64)> {
+        let (extents, end) = self.extents(file, offset)?;
+        let own = extents.iter().filter(|extent| extent.flags & sys::EXTENT_SHARED == 0);
+        Ok((own.map(|extent| extent.len).sum(), end))
+    }
+
+    /// The extents in the window at `offset`, cut to it, and the window's end. None is empty.
+    pub(crate) fn extents(self, file: FileId, offset: u64) -> Result<(Vec<sys::RawExtent>, u64)> {
         // Not through the cache of descriptors, which would keep the blocks of a file that is deleted meanwhile.
         let fd = self.0.fds.open_handle(file, OFlags::RDONLY)?;
         let window =
             ByteRange::new(offset, sys::fiemap_batch_end(&fd, offset, u64::MAX - offset).map_err(errno)?);
         let extents = sys::fiemap(&fd, window.start, window.len(), false).map_err(errno)?;
-        let own = extents.iter().filter(|extent| extent.flags & sys::EXTENT_SHARED == 0);
-        Ok((
-            own.map(|extent| ByteRange::at(extent.file_offset, extent.len).intersect(&window).len()).sum(),
-            window.end,
-        ))
+        let cut = |extent: sys::RawExtent| {
+            let inside = ByteRange::at(extent.file_offset, extent.len).intersect(&window);
+            (!inside.is_empty()).then(|| sys::RawExtent {
+                file_offset: inside.start,
+                lun_offset: extent.lun_offset + (inside.start - extent.file_offset),
+                len: inside.len(),
+                ..extent
+            })
+        };
+        Ok((extents.into_iter().filter_map(cut).collect(), window.end))
     }
 }

@@ -176,6 +176,10 @@ impl Reflinks<'_> {
         read_value(&*self.0.fds.any_fd(file)?, SNAPSHOT_NAME)
     }
 
+    pub(crate) fn is_template(self, file: FileId) -> Result<bool> {
+        Ok(read_value(&*self.0.fds.any_fd(file)?, csv_types::snapshot::TEMPLATE_ATTRIBUTE)?.is_some())
+    }
+
     pub(crate) fn set_snapshot_record(self, file: FileId, record: &[u8]) -> Result<()> {
         let fd = self.0.fds.open_path(file)?;
         rustix::fs::setxattr(proc_path(&fd), SNAPSHOT_NAME, record, XattrFlags::empty())

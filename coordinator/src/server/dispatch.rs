@@ -42,6 +42,7 @@ impl Coordinator {
     pub(crate) async fn perform(&self, call: &Call, op: Op, when: When) -> Result<Done, Fail> {
         let _undelegated = self.await_turn(call, &op, when).await?;
         Catalog(&self.snapshots).check_mutable(&op)?;
+        crate::snapshots::templates::check_unchanged(&self.fs, &op)?;
         let _admitted = Reservations(&self.snapshots).admit(call, &op).await?;
         match op {
             Op::Lookup(op) => self.names.lookup(call, op).await,

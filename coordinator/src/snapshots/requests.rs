@@ -2,7 +2,7 @@
 
 use super::runner::Caller;
 use super::{
-    Catalog, Error, Result, Snapshots, Subvolumes, clone, compaction, compare, restore, taking, usage,
+    Catalog, Error, Result, Snapshots, Subvolumes, clone, compaction, compare, restore, space, taking, usage,
 };
 use crate::request::{Call, Done, Fail};
 use csv_proto::{Data, SnapshotCall, reply};
@@ -32,7 +32,7 @@ async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
     let Caller { service, call, .. } = caller;
     let catalog = Catalog(service);
     if !service.fs.reflinks().is_enabled()
-        && !matches!(request, Request::List { .. } | Request::Reserve { .. })
+        && !matches!(request, Request::List { .. } | Request::Reserve { .. } | Request::Space { .. })
     {
         let lacking = if matches!(request, Request::Subvolumes { .. }) {
             "have subvolumes"
@@ -80,6 +80,7 @@ async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
             return catalog.list(after.as_deref(), &prefix, with_check);
         }
         Request::Usage(from) => return usage::measure(service, &from),
+        Request::Space { paths, from } => return space::measure(service, &paths, from),
         Request::Files { key, skip } => return catalog.files(&key, skip),
         Request::Compare { old, new, offset } => {
             return compare::compare(service, old.as_deref(), &new, offset).await;

@@ -13,7 +13,8 @@ pub const HERE: &str = "the node itself";
 const AUDITED_CHARS_MAX: usize = 500;
 
 /// Fields with these words in their names stay out of the audit trail.
-const SECRET_WORDS: [&str; 7] = ["passw", "secret", "token", "key", "pem", "url", "webhook"];
+const SECRET_WORDS: [&str; 9] =
+    ["network_config", "user_data", "passw", "secret", "token", "key", "pem", "url", "webhook"];
 
 /// Root, with the user as whom process `pid` has logged in. sudo(8) and Cockpit leave that as it was (proc(5), `loginuid`).
 #[must_use]

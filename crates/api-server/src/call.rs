@@ -29,6 +29,7 @@ pub(crate) struct Api {
     pub(crate) images: crate::images::ImageWatch,
     pub(crate) saved: crate::saved::SavedGuests,
     pub(crate) monitor: Arc<Monitor>,
+    pub(crate) recorder: Arc<crate::recorder::Recorder>,
     pub(crate) web: WebServer,
     pub(crate) validation: Mutex<Validation>,
 }

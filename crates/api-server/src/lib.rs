@@ -26,6 +26,7 @@ mod notify;
 mod openapi;
 mod ports;
 mod recipients;
+mod recorder;
 #[cfg(test)]
 mod reference;
 mod revision;

@@ -1,5 +1,7 @@
 //! `/metrics`, in the text format of Prometheus. Each node tells the state of the whole cluster, and its own I/O.
 
+mod vms;
+
 use crate::alerts::Facts;
 use crate::monitor::space;
 use csv_api_client::model::{BackendState, Balancer, BalancerBackend};
@@ -9,6 +11,9 @@ use csv_tasks::snapshots::schedule::Plan;
 use csv_types::admin::{self, LATENCY_BOUNDS_US, Latencies};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
+
+/// By the name of the VM.
+type Counters = BTreeMap<String, std::sync::Arc<csv_api_client::model::VmStats>>;
 
 /// Counters of events: name, kind, help.
 const COUNTED: [(&str, EventKind, &str); 4] = [
@@ -73,7 +78,12 @@ impl Page {
     }
 }
 
-pub(crate) fn page(facts: &Facts, own_balancers: &[Balancer], event_counts: &BTreeMap<u32, u64>) -> String {
+pub(crate) fn page(
+    facts: &Facts,
+    own_vms: &Counters,
+    own_balancers: &[Balancer],
+    event_counts: &BTreeMap<u32, u64>,
+) -> String {
     let mut page = Page::default();
     page.family("quorate", "1 while this node has quorum.")
         .put(&[], u8::from(facts.status.cut_off.is_none()));
@@ -96,6 +106,7 @@ pub(crate) fn page(facts: &Facts, own_balancers: &[Balancer], event_counts: &BTr
         .filter_map(|rows| rows.iter().find(|row| row.node == facts.status.node))
         .collect();
     io(&mut page, &own);
+    vms::add(&mut page, &facts.status.node, own_vms);
     balancers(&mut page, own_balancers);
     page.text
 }

@@ -3,7 +3,7 @@
 
 use crate::alerts::Facts;
 use crate::monitor::Rows;
-use csv_api_client::model::ScheduleSpec;
+use csv_api_client::model::{DiskStats, GuestInterface, ScheduleSpec, VmStats};
 use csv_node_tools::testbed::{Bed, row};
 use csv_tasks::snapshots::schedule::{Definition, keys};
 use csv_types::admin::Space;
@@ -37,7 +37,9 @@ fn scrape() -> String {
     let backend = serde_json::json!({ "address": "10.0.0.1:80", "state": "up", "check": "", "connections": 0, "total": 0 });
     let balancer =
         serde_json::from_value(serde_json::json!({ "name": "web", "backends": [backend] })).unwrap();
-    crate::metrics::page(&facts, &[balancer], &BTreeMap::new())
+    let card = GuestInterface { received_bytes: Some(0), sent_bytes: Some(0), ..GuestInterface::default() };
+    let stats = VmStats { disks: vec![DiskStats::default()], interfaces: vec![card], ..VmStats::default() };
+    crate::metrics::page(&facts, &[("vm".to_owned(), Arc::new(stats))].into(), &[balancer], &BTreeMap::new())
 }
 
 /// A table row from a family's lines: its help, its type and its samples.

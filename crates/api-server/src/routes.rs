@@ -2,16 +2,16 @@
 
 use crate::handlers::{
     access, backups, balance, balancers, batches, cluster, control, disk_compactions, disk_imports,
-    disk_moves, disks, files, groups, level, libvirt, lines, moves, networks, new_volume, nodes, quorum,
-    rehearsals, renames, replicas, resources, rolling_updates, schedules, shutdown, sites, snapshots,
-    subvolumes, types, upkeep, vm_devices, vm_edits, vms, volumes, watch,
+    disk_moves, disks, failbacks, files, groups, history, level, libvirt, lines, moves, networks, new_volume,
+    nodes, quorum, rehearsals, renames, replicas, resources, rolling_updates, schedules, shutdown, sites,
+    snapshots, subvolumes, templates, types, upkeep, vm_devices, vm_edits, vms, volumes, watch,
 };
 use crate::route::Route;
 use crate::router::{BINARY, Router, as_json, query};
 use csv_api_client::model::{
-    BackupFilter, DespiteGuests, DiffPageQuery, DiffQuery, DirectoryQuery, EventFilter, FileQuery,
-    Precondition, ResourceFilter, Role, SnapshotFilter, SnapshotQuery, UploadQuery, UsagePageQuery,
-    VmRemoval, VolumeRemoval,
+    BackupFilter, DespiteGuests, DiffPageQuery, DiffQuery, DirectoryQuery, EventFilter, FileQuery, Period,
+    PlanFilter, Precondition, RankingQuery, ResourceFilter, Role, SnapshotFilter, SnapshotQuery, UploadQuery,
+    UsagePageQuery, VmRemoval, VolumeRemoval,
 };
 use serde_json::Value;
 
@@ -62,6 +62,9 @@ pub(crate) fn all() -> Router {
         of_snapshots,
         of_schedules,
         of_copies,
+        of_sites,
+        of_history,
+        of_templates,
         of_groups,
         of_vms,
         of_devices,
@@ -168,10 +171,6 @@ fn of_storage(router: &mut Router) {
     router.change(
         operate("PUT /v1/volumes/{name}/mode", "Set redirection and maintenance."),
         volumes::put_mode,
-    );
-    router.list(
-        read("GET /v1/volumes/{name}/history", "Get the last hour's I/O and space usage."),
-        volumes::history,
     );
     router.change(
         create_or_change("PUT /v1/volumes/{name}/disks/{file}", "Create a disk image unless it exists."),
@@ -321,6 +320,9 @@ fn of_copies(router: &mut Router) {
     );
     let verify = administer("POST /v1/snapshots/{name}/verify", "Compare a snapshot with its replica.");
     router.change(Route { query: query::<SnapshotQuery>, ..verify }, replicas::verify);
+}
+
+fn of_sites(router: &mut Router) {
     router.change(
         administer(
             "POST /v1/site-failovers",
@@ -328,16 +330,82 @@ fn of_copies(router: &mut Router) {
         ),
         sites::fail_over,
     );
-    router.list(
-        read("GET /v1/volumes/{name}/failover-plan", "List what a site failover would do with each VM."),
-        sites::plan,
+    let plan = read("GET /v1/failover-plan", "List what a site failover would do with each VM.");
+    router.list(Route { query: query::<PlanFilter>, ..plan }, sites::plan);
+    router.order(
+        administer(
+            "DELETE /v1/site-tests",
+            "Remove the VMs of test failovers. Result: a `BatchOutcome` for each.",
+        ),
+        sites::remove_tests,
+    );
+    router.one(
+        read("GET /v1/site-map", "Get this site's names for another's bridges and paths."),
+        sites::get_map,
+    );
+    router.change(administer("PUT /v1/site-map", "Replace those names."), sites::put_map);
+    router.change(
+        administer(
+            "POST /v1/site-failbacks",
+            "Return VMs to their first site. Result: a `BatchOutcome` for each.",
+        ),
+        failbacks::fail_back,
     );
     router.change(
         administer(
-            "POST /v1/volumes/{name}/site-rosters",
-            "Record the VMs of a cluster that replicates here.",
+            "POST /v1/site-returns",
+            "Take VMs back, for the other site's failback. Result: a `BatchOutcome` for each.",
         ),
-        sites::accept_roster,
+        failbacks::take_back,
+    );
+    router.change(
+        administer(
+            "POST /v1/site-reclaims",
+            "Use the old disks of VMs that have failed over to another site.",
+        ),
+        sites::reclaim,
+    );
+    // It is called every 15 seconds.
+    let roster = administer("POST /v1/site-rosters", "Record the VMs of a cluster that replicates here.");
+    router.exchange(Route { is_audited: false, ..roster }, sites::accept_roster);
+}
+
+fn of_history(router: &mut Router) {
+    let during = |at, summary| Route { query: query::<Period>, ..read(at, summary) };
+    router.one(
+        during("GET /v1/vms/{name}/metrics", "Get a VM's load and events during the last week."),
+        history::of_vm,
+    );
+    router.one(
+        during(
+            "GET /v1/volumes/{name}/metrics",
+            "Get a volume's I/O, space and events during the last week.",
+        ),
+        history::of_volume,
+    );
+    router.list(
+        read("GET /v1/volumes/{name}/history", "Get the last hour's I/O and space usage."),
+        history::last_hour,
+    );
+    let ranking = read("GET /v1/vm-ranking", "Rank the VMs by their load, now or in a period.");
+    router.one(Route { query: query::<RankingQuery>, ..ranking }, history::ranking);
+    router.one(
+        read("GET /v1/volumes/{name}/space", "Measure the space of each VM and of the snapshots."),
+        history::space,
+    );
+}
+
+fn of_templates(router: &mut Router) {
+    router.change(
+        administer("PUT /v1/vms/{name}/template", "Make a stopped VM a template, or revert that."),
+        templates::put,
+    );
+    router.change(
+        administer(
+            "POST /v1/vms/{name}/deployments",
+            "Create VMs from a template. Result: a `BatchOutcome` for each.",
+        ),
+        templates::deploy,
     );
 }
 

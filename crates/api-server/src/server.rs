@@ -1,7 +1,7 @@
 //! The API's sockets and threads. It has a runtime of its own, so that no request holds up a heartbeat.
 
 use crate::call::Api;
-use crate::monitor::SAMPLE_EVERY;
+use crate::recorder::SAMPLE_EVERY;
 use crate::router::Peer;
 use crate::{Backend, notify, routes, web};
 use anyhow::Context;
@@ -43,6 +43,7 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
         images: Default::default(),
         saved: Default::default(),
         monitor: Arc::default(),
+        recorder: Arc::default(),
         web: Default::default(),
         validation: Validation { at_unix_ms: None, checks: Vec::new() }.into(),
     });
@@ -75,7 +76,9 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     spawn("api-backing", &api, |api| csv_tasks::backing::watch(&*api.node))?;
     spawn("api-hardware", &api, |api| crate::new_vm::record_hardware(api))?;
     spawn("api-proxmox", &api, |api| csv_tasks::proxmox::record(&*api.node))?;
-    spawn("api-history", &api, |api| keep_history(api))
+    spawn("api-sites", &api, |api| csv_tasks::sites::reporter::run(&api.node))?;
+    spawn("api-history", &api, |api| api.recorder.run(&api.node))?;
+    spawn("api-rows", &api, |api| refresh_rows(api))
 }
 
 fn spawn(name: &str, api: &Arc<Api>, work: impl FnOnce(&Api) + Send + 'static) -> anyhow::Result<()> {
@@ -104,7 +107,7 @@ fn full_volumes(api: &Api) -> Vec<(String, u64)> {
 }
 
 /// A node on which nobody looks at anything asks nothing.
-fn keep_history(api: &Api) -> ! {
+fn refresh_rows(api: &Api) -> ! {
     loop {
         std::thread::sleep(SAMPLE_EVERY);
         if (api.monitor.is_used() || web::Settings::of(&*api.node).enabled)

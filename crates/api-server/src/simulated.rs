@@ -35,7 +35,10 @@ impl Simulated {
     ) -> anyhow::Result<Arc<Simulated>> {
         let (config_path, text) = (
             dir.join("csv.toml"),
-            format!("[local]\nnode = 'n1'\nscan_luns = false\nrun_dir = '{}'", dir.display()),
+            format!(
+                "[local]\nnode = 'n1'\nscan_luns = false\nrun_dir = '{0}'\nstate_dir = '{0}'",
+                dir.display()
+            ),
         );
         std::fs::write(&config_path, &text)?;
         let config = NodeFile::parse(text)?.local;

@@ -173,11 +173,15 @@ pub(crate) fn vm(
     let state = vm_state(db, machine);
     let is_settled =
         state == "running" && matches!(group.state, GroupState::Online | GroupState::Partial { .. });
+    let lost = csv_tasks::sites::custody::lost(db, db.vm_id(machine))
+        .map(|lost| format!("it has failed over to {}", lost.site));
     Ok(Vm {
         name: machine.name.clone(),
         group: group.name.clone(),
         state: state.to_owned(),
         reason: match machine.status.why.as_str() {
+            _ if machine.is_template() => "it is a template".to_owned(),
+            _ if state == "stopped" && lost.is_some() => lost.unwrap_or_default(),
             "" if !machine.want_online => "requested to stay off".to_owned(),
             "" if !is_settled => reason(db, group, waiting),
             "" if group.maintenance => "its group is in maintenance".to_owned(),
@@ -199,6 +203,7 @@ pub(crate) fn vm(
         id: db.vm_id(machine).to_string(),
         revision: machine.revision,
         saved: false,
+        template: machine.is_template(),
     })
 }
 

@@ -154,6 +154,9 @@ pub(crate) struct ApiArgs {
     path: String,
     /// JSON request body; `-` reads it from standard input.
     body: Option<String>,
+    /// If the request starts a task, print the reply when that has finished.
+    #[arg(long)]
+    wait: bool,
 }
 
 pub(crate) fn run(args: ApiArgs, api: &Api) -> Result<()> {
@@ -167,6 +170,11 @@ pub(crate) fn run(args: ApiArgs, api: &Api) -> Result<()> {
         args.body.unwrap_or_default()
     };
     let reply = api.text(&args.method.to_uppercase(), &args.path, &body)?;
+    if let Some(Ok(Change { task: Some(task), changed, notes })) =
+        args.wait.then(|| serde_json::from_str(&reply))
+    {
+        return output::json(&Change { task: Some(api.follow(task, |_| {})?), changed, notes });
+    }
     if api.json && serde_json::from_str::<serde::de::IgnoredAny>(&reply).is_err() {
         return output::json(&reply);
     }

@@ -19,6 +19,7 @@ mod disk;
 mod domain;
 mod events;
 mod group;
+mod history;
 mod host;
 mod man;
 mod membership;
@@ -105,7 +106,7 @@ enum Command {
     /// List, verify and prune the backups that `csvctl vm backup` makes.
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Take virtual machines over from another site.
+    /// Take virtual machines over from another site, and return them.
     #[command(subcommand)]
     Site(site::SiteCommand),
     /// Clone a file or directory instantly. The clone takes space only where either of them changes.

@@ -15,7 +15,8 @@ use csv_cluster::db::volume::health::{damage_key, repair_key, sign_key};
 use csv_cluster::db::{Applied, ClusterDb, Command, Witness};
 use csv_cluster::quorum::{VoterId as Voter, tolerates};
 use csv_lun::{Lun, LunOptions};
-use csv_node_tools::request::{Ask, ClusterRequest};
+use csv_node_tools::check::NodeRequest;
+use csv_node_tools::request::{Ask, ClusterRequest, History};
 use csv_raft::{Metrics, Role};
 use csv_types::config::LocalConfig;
 use csv_types::{VolumeId, input};
@@ -27,6 +28,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 const LIMIT: Duration = Duration::from_secs(20);
+const HISTORY_LIMIT: Duration = Duration::from_secs(10);
 /// A voter that answered the leader within this time is there.
 const ACK_AGE_MS_MAX: u64 = 2_000;
 
@@ -69,6 +71,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::TaskProgress(ask) => {
             reply(ask, |ask| daemon.block_on(engine()?.task_progress(ask.node)).map_err(anyhow::Error::msg))
         }
+        Is::History(ask) => reply(ask, |ask| history(daemon, ask)),
         Is::Networks(ask) => reply(ask, |_| Ok(engine()?.network_status())),
         Is::BalanceDryRun(ask) => reply(ask, |_| Ok(outside::balance_dry_run(&*engine()?))),
         Is::Control(ask) => reply(ask, |ask| {
@@ -111,6 +114,14 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
 /// Lets the compiler see to it that an answer has the type that its asker expects.
 fn reply<R: Ask>(request: R, work: impl FnOnce(R) -> Result<R::Answer>) -> Result<Value> {
     Ok(serde_json::to_value(work(request)?)?)
+}
+
+/// Reads the load history that one node has stored.
+fn history(daemon: &Daemon, ask: History) -> Result<<History as Ask>::Answer> {
+    let (engine, request) = (daemon.engine()?, NodeRequest::History { query: ask.query });
+    anyhow::ensure!(engine.detector.hears(ask.node), "it sends no heartbeats");
+    let read = daemon.block_on(engine.consensus.ask_node(ask.node, request, HISTORY_LIMIT));
+    read.and_then(|read| read).map_err(|why: String| anyhow::Error::msg(why))
 }
 
 fn order(daemon: &Daemon, command: Command) -> Result<Applied> {

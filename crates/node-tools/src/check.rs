@@ -15,6 +15,8 @@ pub enum NodeRequest {
     Applied,
     /// How far have the tasks come that the node drives? Answered with their progress, by ID.
     Progress,
+    /// Answered with [`crate::history::Reply`], or why the node cannot read its history.
+    History { query: crate::history::Query },
     /// What time is it there? Answered with [`Pong`], at once.
     Ping,
     /// Everything. Answered with [`NodeFacts`].

@@ -8,6 +8,7 @@ pub mod facts;
 mod fake_host;
 pub mod fence_test;
 pub mod groups;
+pub mod history;
 pub mod libvirt;
 pub mod lun_use;
 pub mod node;

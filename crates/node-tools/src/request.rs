@@ -124,6 +124,11 @@ requests! {
     TaskProgress {
         node: csv_types::NodeId,
     } -> std::collections::BTreeMap<String, (String, Option<u8>)>;
+    /// What another node has recorded of VMs or volumes.
+    History {
+        node: csv_types::NodeId,
+        query: crate::history::Query,
+    } -> crate::history::Reply;
     /// As `CatchUp`, for a read: it gives up soon, and at once if the leader is not heard.
     CatchUpBriefly {} -> ();
     /// Remove a volume that is offline, and free its LUN. Answered with what is left undone, in words.

@@ -162,6 +162,19 @@ impl dyn Backend {
         self.verb(name, crate::guest::STATUS).ok()
     }
 
+    /// Marks the present in the history of a VM or volume.
+    pub fn mark(&self, id: uuid::Uuid, kind: csv_api_client::model::MarkKind) {
+        let Ok(view) = self.view() else { return };
+        let record = csv_node_tools::history::Record::at(view.now_unix_ms).marked(kind);
+        let _reported_with_the_samples = self.ledger().history.add(id, record);
+    }
+
+    /// Fails unless the cluster has reached this feature level.
+    pub fn check_level(&self, needed: u32) -> Result<()> {
+        let level = self.db()?.feature_level;
+        if level < needed { Err(refusal(Refused::FeatureLevel { needed, level })) } else { Ok(()) }
+    }
+
     /// A property that holds JSON.
     pub fn load<T: DeserializeOwned>(&self, key: &str) -> Option<T> {
         serde_json::from_str(&self.property(key)?).ok()

@@ -1,5 +1,6 @@
 //! The commands that make groups, resources and VMs match what is wanted.
 
+use crate::sites::records::{TestVm, VmRecord};
 use crate::{Result, convert, names, refusal};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::policy::Failback;
@@ -173,6 +174,7 @@ pub fn removal(db: &ClusterDb, machine: &db::Resource) -> Result<Vec<Command>> {
     let (name, is_alone) = (&machine.name, names::resources_of(db, &machine.group).count() == 1);
     let mut commands = vec![Command::ResourceRemove { name: name.clone() }];
     commands.extend(is_alone.then(|| Command::GroupRemove { name: machine.group.clone() }));
+    commands.extend(TestVm::of(db, db.vm_id(machine)).map(|_| TestVm::removed(db.vm_id(machine))));
     let owner = named_group(db, &machine.group)?.owner.filter(|_| is_alone || is_active(db, machine));
     rehearse(db, &commands).map_err(|problem| match owner {
         Some(owner) => {
@@ -186,6 +188,20 @@ pub fn removal(db: &ClusterDb, machine: &db::Resource) -> Result<Vec<Command>> {
         None => problem,
     })?;
     Ok(commands)
+}
+
+/// The commands that let the other groups start without the VM's, so that it can be removed.
+#[must_use]
+pub fn leaving_start_order(db: &ClusterDb, machine: &db::Resource) -> Vec<Command> {
+    let is_alone = names::resources_of(db, &machine.group).count() == 1;
+    let later =
+        db.groups.values().filter(|group| is_alone && group.policy.start_after.contains(&machine.group));
+    let edit = |group: &db::Group| {
+        let mut policy = group.policy.clone();
+        policy.start_after.retain(|name| *name != machine.group);
+        Command::GroupPolicy { name: group.name.clone(), policy }
+    };
+    later.map(edit).collect()
 }
 
 /// The commands that create a VM in a group of its name, or give it exactly these properties. Its secrets and identity are kept.

@@ -49,7 +49,7 @@ impl Effects {
     }
 
     pub(crate) fn volume(&self, node: &dyn Backend, request: &Request) -> Result<Answer> {
-        use snapshot::Request::{CheckRestore, Compare, Files, List, Subvolumes, Usage};
+        use snapshot::Request::{CheckRestore, Compare, Files, List, Space, Subvolumes, Usage};
         let is_query = matches!(
             request,
             Request::State { .. }
@@ -58,6 +58,7 @@ impl Effects {
                 | Request::Snapshot {
                     what: List { .. }
                         | Usage(_)
+                        | Space { .. }
                         | Files { .. }
                         | Compare { .. }
                         | CheckRestore { .. }
@@ -87,6 +88,7 @@ fn is_query(request: &ClusterRequest) -> bool {
                 | Is::Rehearse(_)
                 | Is::OpenFiles(_)
                 | Is::TaskProgress(_)
+                | Is::History(_)
                 | Is::MoveProgress(_)
                 | Is::BalanceDryRun(_)
         )

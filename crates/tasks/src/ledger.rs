@@ -29,6 +29,7 @@ pub struct Ledger {
     live: Mutex<BTreeMap<String, Arc<Mutex<Live>>>>,
     /// The volumes whose last query has timed out.
     pub(crate) stalled: Mutex<std::collections::BTreeSet<String>>,
+    pub history: csv_node_tools::history::History,
     pub helpers: crate::worker::Helpers,
 }
 

@@ -30,9 +30,12 @@ pub mod retention;
 pub mod runner;
 mod running;
 pub mod running_guests;
+pub mod sites;
 pub mod snapshots;
+pub mod space;
 mod stall;
 pub mod tasks;
+pub mod templates;
 #[cfg(test)]
 mod testbed;
 pub mod usage;

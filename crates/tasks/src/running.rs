@@ -236,7 +236,7 @@ impl Running {
     }
 
     /// Runs `work` with further claims, for which it waits briefly.
-    pub(crate) fn with_claims<T>(&self, claims: &[Claim], work: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub fn with_claims<T>(&self, claims: &[Claim], work: impl FnOnce() -> Result<T>) -> Result<T> {
         let (before, began) =
             (self.with_record(|record| record.stage.claims.clone()).unwrap_or_default(), Instant::now());
         while let Err(problem) = self.claim(claims.to_vec()) {

@@ -253,9 +253,11 @@ pub fn check_start(
     Ok(warnings)
 }
 
-/// Refuses a VM whose disk is a backing file, or belongs to a guest of Proxmox VE. An unknown answer refuses only a file that
+/// Refuses a template, a VM that another site has, and one whose disk is a backing file or belongs to a guest of Proxmox VE. An unknown answer refuses only a file that
 /// has been a backing file, so that one lost volume does not keep every VM down.
 pub fn check_writes(node: &dyn Backend, vm: &Resource) -> Result<Vec<String>> {
+    crate::templates::check_not_template(vm, "started")?;
+    crate::sites::custody::check_held(&*node.db()?, vm)?;
     let usage = users_of(node, Subject::FilesOf(Box::new(vm.clone())), Intent::Start, &[])?;
     if let Some(why) = usage.describe() {
         let next = if usage.users.values().flatten().all(|user| matches!(user, User::Task(_))) {

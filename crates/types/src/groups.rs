@@ -8,3 +8,5 @@ pub const MACHINE: &str = "VirtualMachine";
 pub const DOMAIN: &str = "LibvirtDomain";
 /// The resource type of a load balancer.
 pub const BALANCER: &str = "LoadBalancer";
+/// The property of both VM types that is `true` for a template.
+pub const TEMPLATE: &str = "template";

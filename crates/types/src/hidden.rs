@@ -20,7 +20,8 @@ const BUILT_IN: [&str; 10] = [
     "VirtualMachine",
 ];
 /// Properties of built-in types that are passed to another program as they are; some are numbered.
-const FREE_TEXT: [&str; 4] = ["command", "env", "extra_args", "parameter"];
+const FREE_TEXT: [&str; 6] =
+    ["cloud_network_config", "cloud_user_data", "command", "env", "extra_args", "parameter"];
 
 /// True if a property of this name is a secret itself, and not the place of one. Agents and libraries give no other sign.
 #[must_use]

@@ -17,6 +17,9 @@ pub const FULL_PERCENT: u64 = 95;
 /// How long csvfs waits for one reply of the coordinator. Longer work takes several calls; see [`Envelope::job`].
 pub const CALL_LIMIT: std::time::Duration = std::time::Duration::from_secs(60);
 
+/// The extended attribute that marks a template's disk. The coordinator refuses to open such a file for writing, or to truncate it.
+pub const TEMPLATE_ATTRIBUTE: &str = "user.csv-template.1";
+
 /// What the creator of a snapshot records with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Label {
@@ -121,6 +124,26 @@ pub struct VmLabel {
     /// The policies of the VM and its group, for a restore that recreates it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policies: Option<serde_json::Value>,
+    /// Set if it is, or will be, a replica. Earlier releases recorded none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub part: Option<VmPart>,
+}
+
+/// The place of a replica among those that hold one instant of a VM. Each has the files of one volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmPart {
+    /// The same for all parts of that instant.
+    pub set: Uuid,
+    /// The volume that its files belong on at the VM's first site.
+    pub volume: String,
+    /// The directory that its paths are relative to, as [`VmLabel::files`] spells it.
+    pub root: String,
+    /// It was taken to return the VM to its first site.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_failback: bool,
+    /// The parts were taken one after the other while the VM ran, so they only serve as bases.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_mixed: bool,
 }
 
 impl VmLabel {
@@ -205,6 +228,26 @@ pub struct UsageCursor {
     pub offset: u64,
 }
 
+/// A position in the files below some paths. The default is the start.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpaceCursor {
+    /// The index of a path.
+    pub path: usize,
+    /// The index of a file below it.
+    pub file: usize,
+    /// In bytes.
+    pub offset: u64,
+}
+
+/// The space that some files take.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Blocks {
+    /// In blocks that no other file has.
+    pub own_bytes: u64,
+    /// In blocks that other files have too.
+    pub shared_bytes: u64,
+}
+
 /// What a restore takes from a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selection {
@@ -251,6 +294,13 @@ pub enum Request {
     },
     /// Measures a part of the space that snapshots do not share.
     Usage(UsageCursor),
+    /// Measures a part of the space of files and directories. One that does not exist takes none.
+    Space {
+        /// What to measure.
+        paths: Vec<String>,
+        /// Where to continue.
+        from: SpaceCursor,
+    },
     /// Sets or clears [`Snapshot::is_held`].
     Hold {
         /// The snapshot.
@@ -329,6 +379,7 @@ impl Request {
             self,
             Request::List { .. }
                 | Request::Usage(_)
+                | Request::Space { .. }
                 | Request::Files { .. }
                 | Request::Compare { .. }
                 | Request::Compact(crate::compaction::Step { dry_run: true, .. })
@@ -366,6 +417,15 @@ pub enum Reply {
         own_bytes: std::collections::BTreeMap<String, u64>,
         /// Where to continue, unless all snapshots have been measured.
         next: Option<UsageCursor>,
+    },
+    /// The reply to `Space`. The pages add up.
+    Space {
+        /// For each path.
+        blocks: Vec<Blocks>,
+        /// The start and end of the shared blocks in the file system, in bytes.
+        shared: Vec<(u64, u64)>,
+        /// Where to continue, unless all paths have been measured.
+        next: Option<SpaceCursor>,
     },
     /// The reply to `Finish`.
     Taken(Box<Snapshot>),

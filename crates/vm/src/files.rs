@@ -340,8 +340,9 @@ pub fn named_paths(kind: &str, properties: &Properties, mount_dir: &Path) -> BTr
     if let Some(volume) = properties.get("volume").filter(|_| kind == "ClusterSharedVolume") {
         paths.insert(mount_point::of(mount_dir, volume));
     }
-    // The command line of a guest's kernel names files of the guest.
-    for (_, value) in properties.iter().filter(|(name, _)| kind != MACHINE || *name != "cmdline") {
+    let is_for_guest =
+        |name: &str| kind == MACHINE && (name == "cmdline" || name.starts_with(qemu::cloud_init::PREFIX));
+    for (_, value) in properties.iter().filter(|(name, _)| !is_for_guest(name)) {
         let words = shell_words::split(value).unwrap_or_default();
         // These may contain blanks.
         let whole = words.iter().chain([value]).flat_map(|word| word.splitn(2, '='));

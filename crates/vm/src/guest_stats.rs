@@ -8,7 +8,15 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 /// The entry in a type's list of verbs.
-pub(crate) const VERB: (&str, &str) = ("stats", "show CPU time, memory, disk I/O and IP addresses: {}");
+pub(crate) const VERB: (&str, &str) =
+    ("stats", "show CPU time, memory, disk and network I/O, and IP addresses: {brief}");
+
+/// With the argument `brief`, the verb omits IP addresses, which cost far more than the counters, and the sizes of disks. For those,
+/// QEMU accesses each image, and the whole guest would wait with it while a volume fails over.
+pub(crate) fn is_brief(arguments: &Value) -> bool {
+    arguments["brief"] == true
+}
+
 /// For each query. Short, because health checks and stops wait behind a verb.
 pub(crate) const QUERY_LIMIT: Duration = Duration::from_secs(2);
 /// Addresses reported per interface; the guest decides how many it has.
@@ -19,7 +27,7 @@ const TICK_MS: u64 = 10;
 /// Pairs of MAC address and IP address.
 pub(crate) type Bindings = Vec<(String, IpAddr)>;
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(crate) struct DiskStats {
     pub(crate) name: String,
     pub(crate) path: String,
@@ -37,11 +45,24 @@ pub(crate) struct Interface {
     name: String,
     mac: String,
     addresses: Vec<IpAddr>,
+    received_bytes: Option<u64>,
+    sent_bytes: Option<u64>,
 }
 
 impl Interface {
     pub(crate) fn new(name: &str, mac: &str) -> Interface {
-        Interface { name: name.to_owned(), mac: mac.to_owned(), addresses: Vec::new() }
+        Interface {
+            name: name.to_owned(),
+            mac: mac.to_owned(),
+            addresses: Vec::new(),
+            received_bytes: None,
+            sent_bytes: None,
+        }
+    }
+
+    /// Adds the bytes that the guest has received and sent.
+    pub(crate) fn counted(self, [received_bytes, sent_bytes]: [Option<u64>; 2]) -> Interface {
+        Interface { received_bytes, sent_bytes, ..self }
     }
 
     /// Takes its addresses from `bindings`, unless a better source has supplied some.
@@ -55,6 +76,12 @@ impl Interface {
         self.addresses.dedup();
         self.addresses.truncate(ADDRESSES_MAX);
     }
+}
+
+/// The bytes that a guest has received and sent through a tap. What the tap transmits, the guest receives.
+pub(crate) fn traffic(tap: &str) -> [Option<u64>; 2] {
+    let names = ["statistics/tx_bytes", "statistics/rx_bytes"];
+    names.map(|name| crate::bridge::attribute(tap, name).parse().ok())
 }
 
 /// Adds the addresses that the guest agent reported, or else those in this node's neighbour table.
@@ -82,15 +109,27 @@ fn neighbours(table: &str) -> Bindings {
     table.lines().filter_map(binding).collect()
 }
 
-/// The reply for the QEMU process `pid`. Call it right after reading `disks`, so that the timestamp fits them.
-pub(crate) fn reply(pid: i32, disks: &[DiskStats], interfaces: &[Interface]) -> Result<Value, Failure> {
+/// The reply for the QEMU process `pid`. `age` is the time since `disks` were read.
+pub(crate) fn reply(
+    pid: i32,
+    disks: &[DiskStats],
+    interfaces: &[Interface],
+    is_paused: bool,
+    age: Duration,
+) -> Result<Value, Failure> {
     let read = |file: &str| csv_sys::proc::Process(pid.cast_unsigned()).text(file);
-    let (cpu, resident) = cpu_time_ms(&read("stat"))
+    let stat = read("stat");
+    let ((cpu, started), resident) = cpu_time_ms(&stat)
+        .zip(ticks_ms(&stat, 22))
         .zip(resident_bytes(&read("status")))
         .ok_or_else(|| Failure::new(format!("QEMU (process {pid}) has exited")))?;
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let ms = |time: Duration| u64::try_from(time.saturating_sub(age).as_millis()).unwrap_or_default();
+    let since_boot = Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime));
     Ok(json!({
-        "at_unix_ms": u64::try_from(now.as_millis()).unwrap_or_default(),
+        "at_unix_ms": ms(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()),
+        "uptime_ms": ms(since_boot.unwrap_or_default()).saturating_sub(started),
+        "pid": pid,
+        "paused": is_paused,
         "cpu_time_ms": cpu,
         "resident_bytes": resident,
         "disks": disks,
@@ -98,11 +137,13 @@ pub(crate) fn reply(pid: i32, disks: &[DiskStats], interfaces: &[Interface]) -> 
     }))
 }
 
+/// A field of `/proc/PID/stat` by its number in proc(5). Field 3 follows the name, which may contain anything.
+fn ticks_ms(stat: &str, field: usize) -> Option<u64> {
+    Some(stat.rsplit_once(')')?.1.split_whitespace().nth(field - 3)?.parse::<u64>().ok()? * TICK_MS)
+}
+
 fn cpu_time_ms(stat: &str) -> Option<u64> {
-    // Fields 14 and 15 of proc(5). Field 3 follows the name, which may contain anything.
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
-    let mut ticks = || fields.next()?.parse::<u64>().ok();
-    Some((ticks()? + ticks()?) * TICK_MS)
+    Some(ticks_ms(stat, 14)? + ticks_ms(stat, 15)?)
 }
 
 fn resident_bytes(status: &str) -> Option<u64> {
@@ -120,9 +161,9 @@ mod tests {
     fn usage_comes_from_the_process() {
         assert_eq!(cpu_time_ms("7 (vm) a) S 1 7 7 0 -1 4 9 9 9 9 120 30 5 5"), Some(1500));
         assert_eq!(resident_bytes("VmHWM:\t9 kB\nVmRSS:\t 4 kB\nHugetlbPages:\t2048 kB\n"), Some(2052 << 10));
-        let own = reply(i32::try_from(std::process::id()).unwrap(), &[], &[]).unwrap();
+        let own = reply(i32::try_from(std::process::id()).unwrap(), &[], &[], false, Duration::ZERO).unwrap();
         assert!(own["resident_bytes"].as_u64().unwrap() > 0);
-        assert!(reply(0, &[], &[]).is_err());
+        assert!(reply(0, &[], &[], false, Duration::ZERO).is_err());
     }
 
     #[test]

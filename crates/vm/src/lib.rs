@@ -27,8 +27,10 @@ pub mod libvirt;
 mod lost_writes;
 mod pause;
 pub mod qemu;
+pub mod references;
 pub mod reply;
 mod stall;
+mod template;
 pub mod vm_copy;
 
 const HURRIED: &str = "powering off the guest on request, before it has shut down";

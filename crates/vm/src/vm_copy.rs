@@ -3,7 +3,7 @@
 use super::files::{Location, Locator};
 use super::libvirt::Definition;
 use super::qemu;
-use csv_types::groups::DOMAIN;
+use csv_types::groups::{DOMAIN, TEMPLATE};
 use roxmltree::{Document, Node};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -117,12 +117,6 @@ pub fn reachable_files(
     (files, unavailable)
 }
 
-/// The read-only disks and CDs of a built-in VM.
-#[must_use]
-pub fn read_only_disks(kind: &str, properties: &Properties) -> Vec<PathBuf> {
-    if kind == DOMAIN { Vec::new() } else { qemu::read_only_disks(properties) }
-}
-
 /// The paths at which the VM `name` may have a saved state.
 #[must_use]
 pub fn saved_files(name: &str, kind: &str, properties: &Properties) -> Vec<PathBuf> {
@@ -156,11 +150,7 @@ pub fn clone_path(path: &str, original: &str, clone: &str) -> String {
 /// The properties after a restore, which has put each file of the snapshot at its path in `renames`.
 #[must_use]
 pub fn restored_properties(kind: &str, properties: &Properties, renames: &Renames) -> Properties {
-    if kind == DOMAIN {
-        clone_properties(kind, properties, renames)
-    } else {
-        qemu::restored_properties(properties, renames)
-    }
+    if kind == DOMAIN { renamed(properties, renames) } else { qemu::restored_properties(properties, renames) }
 }
 
 /// The definition of the same libvirt guest, under this name and with these paths.
@@ -204,21 +194,6 @@ pub fn with_new_generation(text: &str) -> String {
     )
 }
 
-/// Removes the network interfaces from a definition.
-#[must_use]
-pub fn definition_without_network(text: &str) -> String {
-    let Ok(document) = Document::parse(text) else { return text.to_owned() };
-    let is_card = |node: &Node<'_, '_>| {
-        node.has_tag_name("interface") && node.parent().is_some_and(|parent| parent.has_tag_name("devices"))
-    };
-    edited(text, document.descendants().filter(is_card).map(|node| (node.range(), String::new())).collect())
-}
-
-/// Removes the network interfaces of a built-in VM.
-pub fn without_network(properties: &mut Properties) {
-    qemu::without_network(properties);
-}
-
 /// Removes the records of where a built-in VM's files were before.
 pub fn without_history(properties: &mut Properties) {
     properties.retain(|key, _| !qemu::EARLIER_PATHS.contains(&key.as_str()));
@@ -235,12 +210,19 @@ pub fn privileged(kind: &str, properties: &Properties, files: &Renames, mount_di
     }
 }
 
-/// The properties of a clone. A built-in VM's UUID and default MAC addresses follow from its name.
+/// The properties of a clone, which is no template. A built-in VM's UUID and default MAC addresses follow from its name.
 #[must_use]
 pub fn clone_properties(kind: &str, properties: &Properties, renames: &Renames) -> Properties {
-    if kind != DOMAIN {
-        return qemu::clone_properties(properties, renames);
-    }
+    let mut clone = if kind == DOMAIN {
+        renamed(properties, renames)
+    } else {
+        qemu::clone_properties(properties, renames)
+    };
+    clone.remove(TEMPLATE);
+    clone
+}
+
+fn renamed(properties: &Properties, renames: &Renames) -> Properties {
     let renamed =
         |(key, value): (&String, &String)| (key.clone(), renames.get(value).unwrap_or(value).clone());
     properties.iter().map(renamed).collect()
@@ -291,7 +273,7 @@ pub fn clone_definition(text: &str, name: &str, renames: &Renames) -> Result<Str
     Ok(edited(text, edits))
 }
 
-fn edited(text: &str, mut edits: Vec<(Range<usize>, String)>) -> String {
+pub(crate) fn edited(text: &str, mut edits: Vec<(Range<usize>, String)>) -> String {
     edits.sort_by_key(|(range, _)| std::cmp::Reverse(range.start));
     let mut text = text.to_owned();
     for (range, value) in edits {
@@ -381,14 +363,10 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_renews_the_generation_and_a_test_has_no_network() {
+    fn a_restore_renews_the_generation() {
         let text = "<domain><genid>old</genid><devices><interface type='user'><mac/></interface><disk/></devices></domain>";
         assert!(
             !with_new_generation(text).contains("old") && with_new_generation(text).len() == text.len() + 33
-        );
-        assert_eq!(
-            definition_without_network(text),
-            "<domain><genid>old</genid><devices><disk/></devices></domain>"
         );
     }
 

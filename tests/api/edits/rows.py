@@ -350,12 +350,6 @@ FILES = [
         elsewhere="`snapshot replicate` sends it in the row above",
     ),
     Row(
-        "POST /v1/volumes/{name}/site-rosters",
-        "/v1/volumes/Second/site-rosters",
-        bad={"cluster": "no ID", "vms": []},
-        elsewhere="backups.rs has a second site",
-    ),
-    Row(
         "POST /v1/volumes/{name}/received-snapshots",
         "/v1/volumes/Second/received-snapshots",
         bad={"origin": ORIGIN, "directory": "missing"},
@@ -529,15 +523,38 @@ VMS = [
         ANEW,
         {"to": "Second"},
     ),
+    missing("PUT /v1/vms/{name}/template", "/v1/vms/c/template", {"template": True}),
+    Row(
+        "POST /v1/vms/{name}/deployments",
+        "/v1/vms/c/deployments",
+        {"vms": ["e"], "count": 2, "address": "10.0.0.5/24"},
+        REFUSED,
+        {"ssh_keys": "not a key"},
+    ),
     Row("DELETE /v1/vms/{name}", "/v1/vms/c?disks=true", bad="/v1/vms/c?disks=perhaps"),
     Row("POST /v1/vms/{name}/import", "/v1/vms/a/import", bad={}, elsewhere="libvirt.rs runs libvirtd"),
     Row("POST /v1/vms/{name}/export", "/v1/vms/a/export", bad={}, elsewhere="libvirt.rs runs libvirtd"),
+]
+
+SECOND_SITE = "sites.rs has a second site"
+SITES = [
     Row(
-        "POST /v1/site-failovers",
-        "/v1/site-failovers",
-        bad={"volume": "missing"},
-        elsewhere="backups.rs has a second site",
+        "PUT /v1/site-map",
+        "/v1/site-map",
+        {"bridges": {"br0": "br1"}, "paths": {}},
+        bad={"paths": {"relative": "/a"}},
     ),
+    Row(
+        "POST /v1/site-rosters",
+        "/v1/site-rosters",
+        bad={"cluster": "no ID", "vms": []},
+        elsewhere=SECOND_SITE,
+    ),
+    Row("POST /v1/site-failovers", "/v1/site-failovers", bad={"volume": "missing"}, elsewhere=SECOND_SITE),
+    Row("DELETE /v1/site-tests", "/v1/site-tests"),
+    Row("POST /v1/site-failbacks", "/v1/site-failbacks", bad={"to": "-oX"}, elsewhere=SECOND_SITE),
+    Row("POST /v1/site-returns", "/v1/site-returns", bad={"from": "b", "vms": 1}, elsewhere=SECOND_SITE),
+    Row("POST /v1/site-reclaims", "/v1/site-reclaims", {"vms": ["a"]}, bad={"vms": ["a", "missing"]}),
 ]
 
 BACKUP_ROWS = [
@@ -592,4 +609,4 @@ SCHEDULES = [
     Row("DELETE /v1/snapshot-schedules/{name}", "/v1/snapshot-schedules/daily"),
 ]
 
-ROWS = CLUSTER + VOLUMES + FILES + SERVICES + SCHEDULES + VMS + BACKUP_ROWS
+ROWS = CLUSTER + VOLUMES + FILES + SERVICES + SCHEDULES + VMS + SITES + BACKUP_ROWS

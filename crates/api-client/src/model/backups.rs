@@ -187,27 +187,6 @@ pub struct VmRecovery {
     pub trust: Option<bool>,
 }
 
-/// Starts VMs from their replicas.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct SiteFailover {
-    /// Where the replicas are. The VMs get their disks there.
-    #[serde(deserialize_with = "typed::trimmed")]
-    pub volume: String,
-    /// These are started whatever their state at the other site. Without any, the volume's failover plan applies.
-    #[serde(default)]
-    pub vms: Vec<String>,
-    /// For one VM: the replica to use. Defaults to the newest.
-    #[serde(default, deserialize_with = "typed::trimmed")]
-    pub snapshot: Option<String>,
-    /// Start copies named `VM-test` without a network. The replication continues.
-    #[serde(default, deserialize_with = "typed::switch")]
-    pub test: Option<bool>,
-    /// As for the restore of a backup.
-    #[serde(default, deserialize_with = "typed::switch")]
-    pub trust: Option<bool>,
-}
-
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicaVerification {

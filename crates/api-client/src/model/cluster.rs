@@ -305,6 +305,8 @@ pub enum AlertKind {
     BackupMissed,
     CopyDamaged,
     CopyNotFrozen,
+    VmFailedOver,
+    SiteUnanswered,
     CdMissing,
     VmEmulated,
     NodeQuarantined,

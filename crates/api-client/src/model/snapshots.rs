@@ -2,7 +2,7 @@
 
 use super::Retention;
 use super::typed::{self, Quantity};
-use csv_types::snapshot::Owner;
+use csv_types::snapshot::{Owner, VmPart};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::{IntoParams, ToSchema};
@@ -54,6 +54,10 @@ pub struct SnapshotVm {
     /// How often it had failed over to another site.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site_failovers: Option<u32>,
+    /// Which part of the VM's files this is. The parts of one instant have the same `set`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub part: Option<VmPart>,
 }
 
 /// A snapshot, or its part on one volume.
@@ -284,6 +288,9 @@ pub struct VmClone {
     /// Clone this snapshot instead of the VM's present state.
     #[serde(default, deserialize_with = "typed::trimmed")]
     pub snapshot: Option<String>,
+    /// The clone is a template.
+    #[serde(default, deserialize_with = "typed::switch", skip_serializing_if = "Option::is_none")]
+    pub template: Option<bool>,
 }
 
 /// A PUT replaces the whole schedule, and a PATCH edits it. It needs one of `paths`, `vm`, `vms`, `all_vms` and `proxmox_guests`.
@@ -303,6 +310,9 @@ pub struct ScheduleSpec {
     /// `VOLUME`, or `HOST:VOLUME` for a volume of another cluster that every node reaches with SSH.
     #[serde(default, deserialize_with = "typed::trimmed")]
     pub replicate_to: Option<String>,
+    /// For the files of VMs on these volumes, the volume that replaces the one in `replicate_to`. Needs feature level 11.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub map_volumes: BTreeMap<String, String>,
     /// Each VM gets snapshots of its own. This and the following fields need feature level 10.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vms: Vec<String>,
@@ -352,6 +362,14 @@ pub struct ScheduleSpec {
 }
 
 impl ScheduleSpec {
+    /// Where the files on `volume` are replicated to.
+    #[must_use]
+    pub fn destination(&self, volume: &str) -> Option<String> {
+        let to = self.replicate_to.as_ref()?;
+        let host = &to[..to.rfind(':').map_or(0, |at| at + 1)];
+        Some(self.map_volumes.get(volume).map_or(to.clone(), |mapped| format!("{host}{mapped}")))
+    }
+
     /// For its snapshots.
     #[must_use]
     pub fn retention(&self) -> Retention {

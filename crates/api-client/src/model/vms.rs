@@ -44,6 +44,9 @@ pub struct Vm {
     /// It is stopped, and its next start resumes a saved guest.
     #[serde(default)]
     pub saved: bool,
+    /// It cannot start, and its disks cannot be written.
+    #[serde(default)]
+    pub template: bool,
 }
 
 /// A property whose configured value differs from the one that the guest runs with. Null means not set.

@@ -13,7 +13,7 @@ use csv_tasks::{LOOK_EVERY, Running, edits, names, tasks};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Keeps the result within the record of a task.
-const VMS_MAX: usize = 500;
+pub(super) const VMS_MAX: usize = 500;
 const ERROR_CHARS_MAX: usize = 280;
 
 /// The VMs that are worked on at a time. The cluster limits its starts and moves by itself, but a snapshot freezes its guest.
@@ -34,21 +34,40 @@ pub(crate) fn run(call: &Call, mut batch: VmBatch) -> Result<Change> {
     batch.to.iter().try_for_each(|to| names::node_id(&db, to).map(drop)).map_err(Problem::invalid)?;
     let verb = word(batch.action);
     let title = format!("{}{} {} VMs", verb[..1].to_uppercase(), &verb[1..], batch.vms.len());
-    let selection = Selection { vms: batch.vms.clone(), width: width(batch.action), ..Selection::default() };
-    for_each(call, title, selection, move |call| request(call, &batch))
+    let selection = Selection::of(&batch.vms, width(batch.action), "");
+    in_phases(call, title, batch.vms.clone(), move |all| {
+        all.phase(&selection, &|call| request(call, &batch));
+        Ok(())
+    })
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Selection {
     pub(super) vms: Vec<String>,
     /// The tasks that run at a time.
     pub(super) width: usize,
     /// For a VM, the earlier ones of `vms` whose tasks must have ended before its own begins.
     pub(super) after: BTreeMap<String, Vec<String>>,
-    pub(super) notes: Vec<String>,
+    /// What the progress starts with.
+    pub(super) doing: &'static str,
 }
 
 impl Selection {
+    pub(super) fn of(vms: &[String], width: usize, doing: &'static str) -> Selection {
+        Selection { vms: vms.to_vec(), width, doing, after: BTreeMap::new() }
+    }
+
+    /// Each VM waits for those that have waited for it.
+    pub(super) fn reversed(&self, doing: &'static str) -> Selection {
+        let mut after = BTreeMap::<String, Vec<String>>::new();
+        for (vm, earlier) in
+            self.after.iter().flat_map(|(vm, all)| all.iter().map(move |earlier| (vm, earlier)))
+        {
+            after.entry(earlier.clone()).or_default().push(vm.clone());
+        }
+        Selection { vms: self.vms.iter().rev().cloned().collect(), width: self.width, after, doing }
+    }
+
     /// Takes the first of `waiting` that can begin beside `begun`.
     fn next(&self, waiting: &mut VecDeque<String>, begun: &[(String, String)]) -> Option<String> {
         let mut pending = BTreeSet::from_iter(begun.iter().map(|(vm, _)| vm));
@@ -61,20 +80,63 @@ impl Selection {
     }
 }
 
-/// Makes `request` about each VM.
-pub(super) fn for_each(
+type Request<'a> = &'a dyn Fn(&Call) -> Result<Change>;
+
+/// The work of one task on several VMs. A VM for which a phase has failed is left out of the later ones.
+pub(super) struct Batch<'a> {
+    pub(super) call: Call,
+    pub(super) task: &'a Running,
+    failed: BTreeMap<String, Problem>,
+}
+
+impl Batch<'_> {
+    pub(super) fn has_failed(&self, vm: &String) -> bool {
+        self.failed.contains_key(vm)
+    }
+
+    pub(super) fn fail(&mut self, vm: String, problem: Problem) {
+        self.failed.entry(vm).or_insert(problem);
+    }
+
+    /// Makes `request` about each selected VM.
+    pub(super) fn phase(&mut self, selection: &Selection, request: Request<'_>) {
+        let vms = selection.vms.iter().filter(|vm| !self.has_failed(vm)).cloned().collect();
+        let outcomes = carry_out(&self.call, &Selection { vms, ..selection.clone() }, self.task, request);
+        self.failed.extend(outcomes.into_iter().filter_map(|(vm, outcome)| Some((vm, outcome.err()?))));
+    }
+
+    /// As `phase`, for work that also follows a failure or a cancellation. Its own failures are only noted.
+    pub(super) fn clean_up(&self, selection: &Selection, request: Request<'_>) {
+        for (vm, outcome) in carry_out_all(&self.call, selection, self.task, request) {
+            self.task.note(
+                outcome.err().map(|problem| {
+                    format!("warning: {} {vm} has failed: {}", selection.doing, problem.detail)
+                }),
+            );
+        }
+    }
+}
+
+/// Runs `work` in a task, whose result is the outcome for each of `vms`.
+pub(super) fn in_phases(
     call: &Call,
     title: String,
-    selection: Selection,
-    request: impl Fn(&Call) -> Result<Change> + Send + 'static,
+    vms: Vec<String>,
+    work: impl FnOnce(&mut Batch<'_>) -> Result<()> + Send + 'static,
 ) -> Result<Change> {
-    if !(1..=VMS_MAX).contains(&selection.vms.len()) {
-        return Err(Problem::invalid(format!("select 1 to {VMS_MAX} VMs, not {}", selection.vms.len())));
+    if !(1..=VMS_MAX).contains(&vms.len()) {
+        return Err(Problem::invalid(format!("select 1 to {VMS_MAX} VMs, not {}", vms.len())));
     }
     let each = Call { uri: Default::default(), ..call.clone() };
     call.job(Job { title, can_cancel: true, ..Job::default() }, move |_, task| {
-        task.note(selection.notes.clone());
-        report(task, &carry_out(&each, &selection, task, &request))
+        let mut batch = Batch { call: each, task, failed: BTreeMap::new() };
+        work(&mut batch)?;
+        report(
+            task,
+            &Vec::from_iter(
+                vms.into_iter().map(|vm| (vm.clone(), batch.failed.remove(&vm).map_or(Ok(()), Err))),
+            ),
+        )
     })
 }
 
@@ -93,15 +155,26 @@ fn request(call: &Call, batch: &VmBatch) -> Result<Change> {
 /// After a cancellation, the VMs that have had their request are still awaited.
 fn carry_out(
     call: &Call,
-    selection @ Selection { vms, .. }: &Selection,
+    selection: &Selection,
     task: &Running,
-    request: &dyn Fn(&Call) -> Result<Change>,
+    request: Request<'_>,
+) -> Vec<(String, Result<()>)> {
+    carry_out_all(call, selection, task, &|call| task.node().check_wanted().and_then(|()| request(call)))
+}
+
+fn carry_out_all(
+    call: &Call,
+    selection @ Selection { vms, doing, .. }: &Selection,
+    task: &Running,
+    request: Request<'_>,
 ) -> Vec<(String, Result<()>)> {
     let (mut waiting, mut begun, mut outcomes) = (VecDeque::from(vms.clone()), Vec::new(), Vec::new());
     while !waiting.is_empty() || !begun.is_empty() {
         while let Some(vm) = selection.next(&mut waiting, &begun) {
-            let change = task.node().check_wanted().and_then(|()| request(&call.about(&vm)));
-            match change.inspect(|change| task.note(change.notes.clone())).map(|change| change.task) {
+            match request(&call.about(&vm))
+                .inspect(|change| task.note(change.notes.clone()))
+                .map(|change| change.task)
+            {
                 Ok(Some(own)) => begun.push((vm, own.id)),
                 ended => outcomes.push((vm, ended.map(drop))),
             }
@@ -117,9 +190,11 @@ fn carry_out(
             }
         });
         let (done, all) = (outcomes.len(), vms.len());
-        task.show(format!("{done} of {all} VMs"), u8::try_from(done * 100 / all).ok());
+        task.show(
+            format!("{doing} {done} of {all} VMs").trim().to_owned(),
+            u8::try_from(done * 100 / all).ok(),
+        );
     }
-    outcomes.sort_by_key(|(vm, _)| vms.iter().position(|name| name == vm));
     outcomes
 }
 

@@ -9,6 +9,8 @@ use csv_api_client::model::{
 };
 use csv_file_helper::replication::Destination;
 use csv_tasks::runner::Job;
+use csv_tasks::sites::give_back;
+use csv_tasks::snapshots::replica_set::{ReplicaSet, set_of};
 use csv_tasks::snapshots::replicas;
 use csv_tasks::snapshots::schedule::Plan;
 use csv_tasks::snapshots::sets::{self, Part};
@@ -23,7 +25,7 @@ pub(crate) fn offer(call: &Call, SnapshotOffer { origin, base, retention }: Snap
     let Some(rules) = retention else { return Ok(false.into()) };
     let mut expired = replicas::expired(
         &db,
-        replicas::received(node, &db, volume)?,
+        replicas::received(node, &db, volume, &label)?,
         &label,
         &rules,
         node.view()?.now_unix_ms,
@@ -54,9 +56,14 @@ pub(crate) fn adopt(
     call.job(job, move |_, task| {
         let (node, key) = (task.node(), label.key());
         label.vm.iter().try_for_each(|_| csv_tasks::volume_contents::note_vm_snapshot(node))?;
-        let mut parts = replicas::received(node, &db, &volume)?;
-        label.arrival =
-            Some(parts.last().and_then(|last| last.label().arrival).map_or(1, |last| last.saturating_add(1)));
+        let mut parts = replicas::received(node, &db, &volume, &label)?;
+        label.arrival = Some(
+            parts
+                .last()
+                .filter(|last| last.volume == volume)
+                .and_then(|last| last.label().arrival)
+                .map_or(1, |last| last.saturating_add(1)),
+        );
         let store = Store { node, volume: &volume };
         let begin = Request::Begin {
             label: Box::new(label.clone()),
@@ -69,8 +76,18 @@ pub(crate) fn adopt(
         let part = Part { volume: volume.clone(), snapshot };
         task.set_result(part.view(node, Role::Read));
         let Some(rules) = retention.or(keep.map(Retention::newest)) else { return Ok(()) };
-        parts.retain(|other| other.key() != key);
+        parts.retain(|other| other.volume != volume || other.key() != key);
         parts.push(part);
+        let own = ReplicaSet {
+            parts: parts.iter().filter(|other| set_of(other.label()) == set_of(&label)).cloned().collect(),
+        };
+        let settled =
+            label.vm.iter().filter(|_| own.is_complete()).try_for_each(|vm| give_back::settle(task, vm));
+        task.note(
+            settled
+                .err()
+                .map(|problem| format!("the snapshots of its failback were not deleted: {}", problem.detail)),
+        );
         prune(task, &replicas::expired(&*node.fresh_db()?, parts, &label, &rules, node.view()?.now_unix_ms)?)
     })
 }
@@ -83,7 +100,7 @@ pub(crate) fn verify(call: &Call, ReplicaVerification { to, mibps }: ReplicaVeri
         .as_ref()
         .filter(|_| !part.label().is_received)
         .and_then(|name| Plan::named(&db, name));
-    let to = to.or(plan.and_then(|plan| plan.definition.spec.replicate_to));
+    let to = to.or(plan.and_then(|plan| plan.definition.spec.destination(&part.volume)));
     let to = to.ok_or_else(|| {
         Problem::new(
             ProblemKind::Invalid,

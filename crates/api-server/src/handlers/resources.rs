@@ -80,6 +80,7 @@ fn check_vm(call: &Call, db: &ClusterDb, after: &ClusterDb) -> Result<Vec<String
     let old = db.resources.get(call.name());
     let kept = old.map(files).unwrap_or_default();
     let added = Vec::from_iter(files(new).into_iter().filter(|file| !kept.contains(file)));
+    check_template(call, old, new, files(new) == kept)?;
     added.iter().try_for_each(|file| paths::check_image(call.node(), file))?;
     let mut warnings = Vec::new();
     if is_wanted(after, new) && !(added.is_empty() && old.is_some_and(|old| is_wanted(db, old))) {
@@ -90,6 +91,28 @@ fn check_vm(call: &Call, db: &ClusterDb, after: &ClusterDb) -> Result<Vec<String
     }
     warnings.extend((!added.is_empty()).then(|| usage::warn_of_sharing(call.node(), new, &added)).flatten());
     Ok(warnings)
+}
+
+/// Only its operation makes a template, because that also protects the disks.
+fn check_template(
+    call: &Call,
+    old: Option<&db::Resource>,
+    new: &db::Resource,
+    keeps_files: bool,
+) -> Result<()> {
+    let named = |start: &'static str| {
+        new.properties.iter().filter(move |(key, _)| key.to_lowercase().starts_with(start))
+    };
+    named(qemu::cloud_init::PREFIX).next().map(|_| call.node().check_level(db::FLEET_LEVEL)).transpose()?;
+    let mut values = named(csv_types::groups::TEMPLATE)
+        .map(|(_, value)| csv_types::input::switch(value) != Ok(false))
+        .peekable();
+    let was_template = old.is_some_and(db::Resource::is_template);
+    if values.peek().is_none() && was_template || values.any(|is_on| is_on != was_template) {
+        return Err(Problem::invalid("the property template cannot be edited; use `csvctl vm template`"));
+    }
+    old.filter(|_| !keeps_files)
+        .map_or(Ok(()), |old| csv_tasks::templates::check_not_template(old, "given other disks"))
 }
 
 /// Names the edited properties that a running resource does not pick up.

@@ -4,7 +4,7 @@ use crate::call::Call;
 use crate::{Result, names};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, Patch, Problem, Retention, Schedule, ScheduleSpec};
-use csv_cluster::db::{ClusterDb, Command, OWNERS_LEVEL, Refused};
+use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL, OWNERS_LEVEL, Refused};
 use csv_file_helper::replication::Destination;
 use csv_tasks::kinds::back_up_vm::check_full_every;
 use csv_tasks::paths::by_volume;
@@ -115,22 +115,7 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
         None => spec.paths.clone(),
     };
     let mut needed: Vec<String> = by_volume(call.node(), db, &paths)?.into_keys().collect();
-    if let Some(typed) = &mut spec.replicate_to {
-        if needed.len() > 1 {
-            return Err(Problem::invalid(
-                "only the paths of one volume can be replicated; use a schedule for each",
-            ));
-        }
-        if let Destination { host: None, volume } = typed.parse().map_err(Problem::invalid)? {
-            typed.clone_from(&volumes::named(db, &volume)?.name);
-            if needed.contains(typed) {
-                return Err(Problem::invalid(format!(
-                    "{typed} holds the originals; replicate to another volume"
-                )));
-            }
-            needed.push(typed.clone());
-        }
-    }
+    check_destinations(call, db, spec, &mut needed)?;
     let Inventory { capable, unavailable, .. } = Inventory::read(call.node(), db, None, call.name(), false);
     match needed.iter().find(|volume| !capable.contains(volume) && !unavailable.contains_key(*volume)) {
         Some(volume) => Err(Problem::new(
@@ -140,6 +125,51 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
         )),
         None => Ok(()),
     }
+}
+
+/// Gives the volumes their stored names. `needed` has those of the originals, and gets the destinations in this cluster.
+fn check_destinations(
+    call: &Call,
+    db: &ClusterDb,
+    spec: &mut ScheduleSpec,
+    needed: &mut Vec<String>,
+) -> Result<()> {
+    let is_of_vms = spec.vm.is_some() || spec.has_members();
+    if !spec.map_volumes.is_empty() {
+        call.node().check_level(FLEET_LEVEL)?;
+        if !is_of_vms || spec.replicate_to.is_none() {
+            return Err(Problem::invalid("only a schedule that replicates VMs can map volumes"));
+        }
+    }
+    let Some(typed) = &mut spec.replicate_to else { return Ok(()) };
+    if needed.len() > 1 && !is_of_vms {
+        return Err(Problem::invalid(
+            "only the paths of one volume can be replicated; use a schedule for each",
+        ));
+    }
+    let Destination { host, .. } = typed.parse().map_err(Problem::invalid)?;
+    let stored = |to: &String| match &host {
+        Some(_) => Ok(to.clone()),
+        None => Ok::<_, Problem>(volumes::named(db, to)?.name.clone()),
+    };
+    *typed = stored(typed)?;
+    for (from, to) in std::mem::take(&mut spec.map_volumes) {
+        if to.parse::<Destination>().map_err(Problem::invalid)?.host.is_some() {
+            return Err(Problem::invalid(format!("map {from} to the name of a volume, without a host")));
+        }
+        spec.map_volumes.insert(volumes::named(db, &from)?.name.clone(), stored(&to)?);
+    }
+    let local = spec.replicate_to.iter().chain(spec.map_volumes.values()).filter(|_| host.is_none());
+    if let Some(volume) = local.clone().find(|to| needed.contains(to)).or(spec
+        .map_volumes
+        .iter()
+        .find(|(from, to)| host.is_none() && from == to)
+        .map(|(from, _)| from))
+    {
+        return Err(Problem::invalid(format!("{volume} holds the originals; replicate to another volume")));
+    }
+    needed.extend(local.cloned());
+    Ok(())
 }
 
 fn check_room(schedules: usize) -> Result<()> {
@@ -175,6 +205,7 @@ fn patched(before: Option<ScheduleSpec>, mut patch: Patch) -> Result<ScheduleSpe
     let (has_replicas, has_backups) = (spec.replicate_to.is_some(), spec.backup_to.is_some());
     for (field, has_use, needs) in [
         ("keep_replicas", has_replicas, "a destination for replicas"),
+        ("map_volumes", has_replicas, "a destination for replicas"),
         ("keep_backups", has_backups, "a directory for backups"),
         ("full_every", has_backups, "a directory for backups"),
         ("verify_every_s", has_replicas || has_backups, "replicas or backups"),

@@ -1,61 +1,82 @@
-//! The failover to this site, and what the other site reports for it.
+//! The failover to this site, its tests, and what the other site reports for it.
 
 use super::batches::{self, Selection};
-use crate::Result;
+use super::vms;
 use crate::call::Call;
+use crate::{Result, names};
 use csv_api_client::model::{
-    Change, FailoverAction, FailoverStep, Problem, ProblemKind, SiteFailover, SiteRoster,
+    Change, FailoverAction, FailoverStep, PlanFilter, Problem, ProblemKind, SiteFailover, SiteMap,
+    SiteReclaim, SiteRoster, StopHow, TakenVms, VmStop,
 };
-use csv_cluster::db::ClusterDb;
+use csv_cluster::db::{ClusterDb, FLEET_LEVEL};
 use csv_tasks::kinds::recover_vm::{Mode, RecoverVm};
+use csv_tasks::kinds::remove_vm::RemoveVm;
 use csv_tasks::names::told;
-use csv_tasks::snapshots::failover_plan::{Candidate, candidates};
+use csv_tasks::sites::plan::{self, Candidate, Liveness};
+use csv_tasks::sites::records::{TestVm, VmRecord};
+use csv_tasks::sites::roster::{self, Record};
+use csv_tasks::sites::{custody, map};
+use csv_tasks::snapshots::replica_set::ReplicaSet;
 use csv_tasks::snapshots::replicas;
-use csv_tasks::snapshots::roster::{self, Record};
 use csv_tasks::snapshots::sets::Part;
-use csv_tasks::volumes;
+use csv_tasks::{LOOK_EVERY, Running, edits, volumes};
+use csv_vm::references::References;
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 /// The VMs whose disks are cloned at a time. The cluster has its own limit on concurrent starts.
-const FAILOVER_WIDTH: usize = 16;
+pub(super) const WIDTH: usize = 16;
 const RECORDS_PER_COMMIT: usize = 64;
 
-pub(crate) fn accept_roster(call: &Call, roster: SiteRoster) -> Result<Change> {
+pub(crate) fn accept_roster(call: &Call, roster: SiteRoster) -> Result<TakenVms> {
     let (node, db) = (call.node(), call.node().fresh_db()?);
-    let (volume, now_unix_ms) = (&volumes::named(&db, call.name())?.name, node.view()?.now_unix_ms);
+    node.check_level(FLEET_LEVEL)?;
     // While the replicas cannot be listed, every record stays.
-    let received = std::cell::LazyCell::new(|| replicas::received(node, &db, volume));
+    let received = std::cell::LazyCell::new(|| plan::replicas(node, &db, None));
     let has_replica = |id| {
         let is_its = |part: &Part| part.label().vm.as_ref().is_some_and(|vm| vm.id == Some(id));
         received.as_ref().map_or(true, |parts| parts.iter().any(is_its))
     };
-    let commands = roster::accept(&db, volume, roster, now_unix_ms, has_replica)?;
-    for commands in commands.chunks(RECORDS_PER_COMMIT) {
+    let taken = roster::taken(&db, &roster);
+    for commands in
+        roster::accept(&db, roster, node.view()?.now_unix_ms, has_replica)?.chunks(RECORDS_PER_COMMIT)
+    {
         node.order_all(&db, commands.to_vec())?;
     }
-    // The time of the report alone is no change.
-    Ok((commands.len() > 1).into())
+    Ok(taken)
 }
 
-fn candidates_on(call: &Call, db: &ClusterDb, volume: &str) -> Result<Vec<Candidate>> {
-    Ok(candidates(replicas::received(call.node(), db, volume)?, Record::all(db, volume)))
+pub(crate) fn get_map(call: &Call) -> Result<SiteMap> {
+    Ok(map::of(&*call.node().db()?))
+}
+
+pub(crate) fn put_map(call: &Call, new: SiteMap) -> Result<Change> {
+    let db = call.fresh_db()?;
+    map::check(&new).and(call.node().check_level(FLEET_LEVEL))?;
+    Ok((map::of(&db) != new && call.node().replace(&db, map::KEY, &new)?).into())
+}
+
+fn candidates(call: &Call, db: &ClusterDb, volume: Option<&str>) -> Result<Vec<Candidate>> {
+    let volume =
+        volume.map(|typed| volumes::named(db, typed)).transpose()?.map(|volume| volume.name.as_str());
+    Ok(plan::candidates(plan::replicas(call.node(), db, volume)?, Record::all(db), volume))
 }
 
 pub(crate) fn plan(call: &Call) -> Result<Vec<FailoverStep>> {
-    let db = call.node().db()?;
-    let all = candidates_on(call, &db, &volumes::named(&db, call.name())?.name)?;
-    Ok(all.iter().map(|of| of.view(&db)).collect())
+    let (db, PlanFilter { volume }) = (call.node().db()?, call.query()?);
+    Ok(candidates(call, &db, volume.as_deref())?.iter().map(|of| of.view(&db)).collect())
 }
 
-/// The replica of one VM to start from. `parts` are in the order of their arrival.
-fn newest<'a>(parts: &'a [Part], named: Option<&str>, now_unix_ms: u64) -> Result<&'a Part> {
+/// The replica of one VM to start from. `sets` are oldest first.
+fn newest<'a>(sets: &'a [ReplicaSet], named: Option<&str>, now_unix_ms: u64) -> Result<&'a ReplicaSet> {
     if let Some(name) = named {
-        return parts.iter().find(|part| part.label().name == name).ok_or_else(|| {
-            Problem::not_found(format!("it has no replica {name:?}; see `csvctl snapshot list`"))
-        });
+        let is_named = |set: &&ReplicaSet| set.parts.iter().any(|part| part.label().name == name);
+        let missing =
+            || Problem::not_found(format!("it has no complete replica {name:?}; see `csvctl snapshot list`"));
+        return sets.iter().find(is_named).ok_or_else(missing);
     }
-    let last = &parts[parts.len() - 1];
-    match replicas::latest_by_date(parts, now_unix_ms) {
+    let last = &sets[sets.len() - 1];
+    match replicas::latest_by_date(sets, now_unix_ms) {
         Some(other) if other.label().created_unix_ms > last.label().created_unix_ms => {
             let detail = format!(
                 "its replica {} has arrived last, but {} has a later date",
@@ -68,81 +89,171 @@ fn newest<'a>(parts: &'a [Part], named: Option<&str>, now_unix_ms: u64) -> Resul
     }
 }
 
+/// Why a failover without names leaves a VM out.
+fn skipped(of: &Candidate, db: &ClusterDb, is_test: bool) -> Option<&'static str> {
+    match if is_test { of.reported_action() } else { of.action(db) } {
+        FailoverAction::Removed => Some("removed at the other site"),
+        FailoverAction::NoReplica => Some("without a replica"),
+        FailoverAction::Present => Some("belongs to this cluster"),
+        FailoverAction::Create => is_test.then_some("stopped at the other site"),
+        FailoverAction::Start => None,
+    }
+}
+
 /// The VMs to fail over, and notes about those that are left out.
 fn select(
     mut all: Vec<Candidate>,
-    volume: &str,
-    named: &[String],
-    is_test: bool,
+    db: &ClusterDb,
+    order: &SiteFailover,
 ) -> Result<(Vec<Candidate>, Vec<String>)> {
-    let skipped = [
-        (FailoverAction::Removed, "removed at the other site"),
-        (FailoverAction::NoReplica, "without a replica"),
-        (FailoverAction::Create, "stopped at the other site"),
-    ];
-    let skipped = &skipped[..if !named.is_empty() {
-        0
-    } else if is_test {
-        3
-    } else {
-        2
-    }];
-    let note = |(action, why): &(FailoverAction, &str)| {
-        let names = Vec::from_iter(all.iter().filter(|of| of.action() == *action).map(|of| of.name.as_str()));
-        (!names.is_empty()).then(|| format!("skipped, {why}: {}", told(names.into_iter())))
+    let has_replica = |name: Option<&String>| {
+        all.iter().any(|of| !of.replicas.is_empty() && name.is_none_or(|name| of.name == *name))
     };
-    let notes = Vec::from_iter(skipped.iter().filter_map(note));
-    all.retain(|of| !of.replicas.is_empty());
-    let missing = named.iter().find(|name| all.iter().all(|of| of.name != **name));
-    if let Some(of) = missing.map(String::as_str).or(all.is_empty().then_some("any VM")) {
-        return Err(Problem::not_found(format!(
-            "{volume} has no replica of {of}; see `csvctl snapshot list --volume {volume}`"
-        )));
+    let missing = order.vms.iter().map(Some).chain([None]).find(|name| !has_replica(*name));
+    if let Some(name) = missing {
+        let (place, of) =
+            (order.volume.as_deref().unwrap_or("this cluster"), name.map_or("any VM", String::as_str));
+        return Err(Problem::not_found(format!("{place} has no replica of {of}; see `csvctl site plan`")));
     }
+    if !order.vms.is_empty() {
+        all.retain(|of| !of.replicas.is_empty() && order.vms.contains(&of.name));
+        return Ok((all, Vec::new()));
+    }
+    let mut left_out = BTreeMap::<&str, Vec<String>>::new();
     all.retain(|of| {
-        skipped.iter().all(|(action, _)| of.action() != *action)
-            && (named.is_empty() || named.contains(&of.name))
+        let why = skipped(of, db, order.test == Some(true));
+        why.inspect(|why| left_out.entry(why).or_default().push(of.name.clone())).is_none()
     });
-    // The administrator may have stopped them all for this failover.
-    if named.is_empty() && all.iter().all(|of| of.action() != FailoverAction::Start) {
-        let detail = format!(
-            "none of the VMs on {volume} was running when its site last reported; see `csvctl site plan`"
-        );
-        return Err(Problem::new(ProblemKind::Conflict, detail, "Name the VMs to start."));
+    let notes = Vec::from_iter(
+        left_out
+            .iter()
+            .map(|(why, names)| format!("skipped, {why}: {}", told(names.iter().map(String::as_str)))),
+    );
+    // The administrator may have stopped them all for this failover. The rest of an interrupted one may all be stopped.
+    let continues = !all.is_empty() && left_out.contains_key("belongs to this cluster");
+    if !continues && all.iter().all(|of| of.reported_action() != FailoverAction::Start) {
+        let detail = ["no VM is left that was running when its site last reported".to_owned()]
+            .into_iter()
+            .chain(notes);
+        let detail = Vec::from_iter(detail).join("; ");
+        return Err(Problem::new(
+            ProblemKind::Conflict,
+            detail,
+            "Check `csvctl site plan`, and name the VMs to start.",
+        ));
     }
     Ok((all, notes))
 }
 
-pub(crate) fn fail_over(
-    call: &Call,
-    SiteFailover { volume, vms, snapshot, test, trust }: SiteFailover,
-) -> Result<Change> {
-    let (db, is_test) = (call.node().fresh_db()?, test == Some(true));
-    let volume = &volumes::named(&db, &volume)?.name;
-    let (chosen, notes) = select(candidates_on(call, &db, volume)?, volume, &vms, is_test)?;
-    if snapshot.is_some() && chosen.len() > 1 {
+/// Copies with the same addresses must not reach a network that is in use.
+fn check_isolated(db: &ClusterDb, bridge: &String, chosen: &[Candidate]) -> Result<()> {
+    map::check_bridge(bridge)?;
+    let real =
+        names::machines(db).filter(|vm| vm.kind == names::MACHINE && TestVm::of(db, db.vm_id(vm)).is_none());
+    let mut used = real
+        .flat_map(|vm| References::of_properties(&vm.properties).bridges.into_values())
+        .chain(chosen.iter().flat_map(|of| of.bridges(db)))
+        .chain(map::of(db).bridges.into_values());
+    if used.any(|other| other == *bridge) {
+        let detail = format!("{bridge} is not isolated, because VMs use it here or would after a failover");
+        return Err(Problem::new(ProblemKind::Conflict, detail, "Create a bridge that is only for tests."));
+    }
+    Ok(())
+}
+
+/// Waits until the other site's next report is overdue, and fails if it arrives instead.
+fn await_silence(task: &Running, asked: &ClusterDb, chosen: &[Candidate]) -> Result<()> {
+    let (node, began) = (task.node(), Instant::now());
+    loop {
+        let waited_ms = began.elapsed().as_millis().try_into().unwrap_or(u64::MAX);
+        match plan::liveness(chosen, (asked, &*node.db()?), waited_ms, node.view()?.now_unix_ms) {
+            Liveness::Gone => return Ok(()),
+            Liveness::Unknown => task.show("checking that the other site is down".to_owned(), None),
+            Liveness::Running(vms) => {
+                let detail =
+                    format!("the other site is up, and is running {}", told(vms.iter().map(String::as_str)));
+                let next = "Stop them there, or run `csvctl cluster shutdown` there. With --force, they run at both sites until it has stopped them.";
+                return Err(Problem::refusal(ProblemKind::Conflict, detail, next));
+            }
+        }
+        node.check_wanted()?;
+        std::thread::sleep(LOOK_EVERY);
+    }
+}
+
+fn recover(call: &Call, vm: &Candidate, order: &SiteFailover) -> Result<Change> {
+    let (db, name) = (call.node().fresh_db()?, call.name());
+    let set = newest(&vm.replicas, order.snapshot.as_deref(), call.node().view()?.now_unix_ms)?;
+    let target = if order.test == Some(true) {
+        (format!("{name}-test"), Mode::Isolated)
+    } else {
+        (name.to_owned(), Mode::Original)
+    };
+    let stays_stopped = order.vms.is_empty() && vm.reported_action() == FailoverAction::Create;
+    let recovery = RecoverVm::from_replica(&db, target, set)?
+        .as_reported(vm.reported(), stays_stopped)
+        .on_network(order.network.clone());
+    call.begin(&recovery.checked(call.node(), &db, order.trust == Some(true))?)
+}
+
+pub(crate) fn fail_over(call: &Call, order: SiteFailover) -> Result<Change> {
+    let (db, is_test) = (call.node().fresh_db()?, order.test == Some(true));
+    let (chosen, notes) = select(candidates(call, &db, order.volume.as_deref())?, &db, &order)?;
+    if order.snapshot.is_some() && chosen.len() > 1 {
         return Err(Problem::invalid("a snapshot can be chosen for only one VM"));
     }
-    let verb = if is_test { "Test the failover of" } else { "Fail over" };
-    let title = format!("{verb} {} VMs on {volume}", chosen.len());
-    let selection = Selection {
-        vms: chosen.iter().map(|of| of.name.clone()).collect(),
-        width: FAILOVER_WIDTH,
-        after: chosen.iter().map(|of| (of.name.clone(), of.start_after().to_vec())).collect(),
-        notes,
-    };
-    let chosen = BTreeMap::from_iter(chosen.into_iter().map(|of| (of.name.clone(), of)));
-    batches::for_each(call, title, selection, move |call| {
-        let (db, name) = (call.node().fresh_db()?, call.name());
-        let vm = &chosen[name];
-        let part = newest(&vm.replicas, snapshot.as_deref(), call.node().view()?.now_unix_ms)?;
-        let target = if is_test {
-            (format!("{name}-test"), Mode::Isolated)
-        } else {
-            (name.to_owned(), Mode::Original)
-        };
-        let recovery = RecoverVm::from_replica(&db, target, part)?
-            .as_reported(vm.reported(), vms.is_empty() && vm.action() == FailoverAction::Create);
-        call.begin(&recovery.checked(call.node(), &db, trust == Some(true))?)
+    if let Some(bridge) = &order.network {
+        is_test
+            .then_some(())
+            .ok_or_else(|| Problem::invalid("only a test takes a network; see `csvctl site map`"))?;
+        call.node().check_level(FLEET_LEVEL).and_then(|()| check_isolated(&db, bridge, &chosen))?;
+    }
+    let names = Vec::from_iter(chosen.iter().map(|of| of.name.clone()));
+    let title = format!("{} {} VMs", if is_test { "Test the failover of" } else { "Fail over" }, names.len());
+    let after = chosen.iter().map(|of| (of.name.clone(), of.start_after().to_vec())).collect();
+    let selection = Selection { after, ..Selection::of(&names, WIDTH, "") };
+    batches::in_phases(call, title, names, move |batch| {
+        if !is_test && order.force != Some(true) {
+            await_silence(batch.task, &db, &chosen)?;
+        }
+        batch.task.note(notes);
+        let chosen = BTreeMap::from_iter(chosen.iter().map(|of| (of.name.as_str(), of)));
+        batch.phase(&selection, &|call| recover(call, chosen[call.name()], &order));
+        Ok(())
     })
+}
+
+/// Removes a stopped VM with its files, also if others start after it.
+pub(super) fn remove(call: &Call) -> Result<Change> {
+    let db = call.fresh_db()?;
+    // The edits of other removals would make a comparison with the revisions fail.
+    edits::leaving_start_order(&db, vms::named(&db, call)?)
+        .into_iter()
+        .try_for_each(|edit| call.node().order(edit).map(drop))?;
+    call.begin(&RemoveVm::new(&*call.fresh_db()?, call.name())?)
+}
+
+pub(crate) fn remove_tests(call: &Call) -> Result<Change> {
+    let db = call.fresh_db()?;
+    let names = Vec::from_iter(
+        names::machines(&db).filter(|vm| TestVm::of(&db, db.vm_id(vm)).is_some()).map(|vm| vm.name.clone()),
+    );
+    if names.is_empty() {
+        return Ok(false.into());
+    }
+    let names = Vec::from_iter(names.into_iter().take(batches::VMS_MAX));
+    batches::in_phases(call, format!("Remove {} test VMs", names.len()), names.clone(), move |batch| {
+        batch.phase(&Selection::of(&names, WIDTH, "stopping"), &|call| {
+            vms::stop(call, VmStop { how: Some(StopHow::Kill) })
+        });
+        batch.phase(&Selection::of(&names, WIDTH, "removing"), &remove);
+        Ok(())
+    })
+}
+
+pub(crate) fn reclaim(call: &Call, SiteReclaim { vms }: SiteReclaim) -> Result<Change> {
+    let db = call.fresh_db()?;
+    let ids = vms.iter().map(|name| Ok(db.vm_id(edits::named_vm(&db, name)?))).collect::<Result<Vec<_>>>()?;
+    let lost = ids.into_iter().filter(|id| custody::lost(&db, *id).is_some());
+    Ok(call.node().order_all(&db, lost.map(|id| custody::taking_over(&db, id, None)).collect())?.into())
 }

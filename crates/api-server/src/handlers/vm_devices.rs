@@ -11,6 +11,7 @@ use csv_cluster::db::Claim;
 use csv_file_helper::files::{DiskStep, ImageJob, Intent, Operation};
 use csv_tasks::kinds::move_disk::MoveDisk;
 use csv_tasks::runner::Job;
+use csv_tasks::templates::check_not_template;
 use csv_tasks::vm_disks::{Guest, is_named};
 use csv_tasks::worker::in_helper;
 use csv_tasks::{edits, paths, usage};
@@ -143,6 +144,7 @@ fn pluggable_bus(guest: &Guest<'_>) -> Option<DiskBus> {
 pub(crate) fn add_disk(call: &Call, NewVmDisk { path, bus }: NewVmDisk) -> Result<Change> {
     paths::check_image(call.node(), &path)?;
     task(call, "Add a disk", move |guest| {
+        check_not_template(&guest.vm, "given other disks")?;
         let disks = guest.devices()?.disks;
         if let Some(disk) = disks.iter().find(|disk| disk.path.as_ref() == Some(&path)) {
             return Ok(Outcome::unchanged(disk.name.clone()));
@@ -172,6 +174,7 @@ fn drive(guest: &Guest<'_>, typed: &str) -> Result<VmDisk> {
 pub(crate) fn remove_disk(call: &Call) -> Result<Change> {
     let typed = device(call);
     task(call, "Remove a disk", move |guest| {
+        check_not_template(&guest.vm, "given other disks")?;
         if !guest.devices()?.disks.iter().any(|disk| is_named(disk, &typed)) {
             return Ok(Outcome::unchanged(typed));
         }
@@ -199,6 +202,7 @@ pub(crate) fn put_disk(call: &Call, VmDiskSpec { size_mib, iops, mibps }: VmDisk
         }
         let mut changed = false;
         if let Some(size_bytes) = size_mib.map(|mib| u64::from(mib) << 20) {
+            check_not_template(&guest.vm, "given other disks")?;
             guest.check_not_replaced(&disk)?;
             let has_size = |old: &VmDisk| old.name == disk.name && old.size_bytes == Some(size_bytes);
             changed = !disks_with_sizes(guest)?.iter().any(has_size);

@@ -109,6 +109,8 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
     if removal.disks == Some(true) {
         return call.begin(&RemoveVm::new(&db, &machine.name)?);
     }
+    // They would stay protected.
+    csv_tasks::templates::check_not_template(machine, "removed without its disks")?;
     Ok(call.node().order_all(&db, edits::removal(&db, machine)?)?.into())
 }
 
@@ -135,6 +137,7 @@ pub(crate) fn start(call: &Call) -> Result<Change> {
 fn run(call: &Call, keeps_history: bool) -> Result<Change> {
     let (node, db) = (call.node(), call.node().fresh_db()?);
     let machine = named(&db, call)?;
+    csv_tasks::templates::check_not_template(machine, "started")?;
     let (group, state) = (groups::named(&db, &machine.group)?, machine.status.state);
     if group.want_online
         && machine.want_online

@@ -7,7 +7,7 @@ use crate::{Result, names};
 use csv_api_client::model::DespiteGuests;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{
-    Change, ModeSpec, NodeMode, Problem, Sample, Volume, VolumeMember, VolumeMove, VolumeRemoval, VolumeSpec,
+    Change, ModeSpec, NodeMode, Problem, Volume, VolumeMember, VolumeMove, VolumeRemoval, VolumeSpec,
 };
 use csv_api_client::text::word;
 use csv_cluster::db::{self, ClusterDb, Command, VolumeSetting, VolumeState, stays_key};
@@ -87,10 +87,6 @@ pub(crate) fn list(call: &Call) -> Result<Vec<Volume>> {
 pub(crate) fn get(call: &Call) -> Result<Volume> {
     let db = call.node().db()?;
     Ok(shown(call, &db, &call.api.monitor.rows(&call.api.node, &db), named(&db, call.name())?))
-}
-
-pub(crate) fn history(call: &Call) -> Result<Vec<Sample>> {
-    Ok(call.api.monitor.history(&named(&*call.node().db()?, call.name())?.name))
 }
 
 pub(crate) fn put(call: &Call, spec: VolumeSpec) -> Result<Change> {

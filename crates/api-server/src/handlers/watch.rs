@@ -120,7 +120,12 @@ pub(crate) fn stream(call: &Call) -> Result<Response> {
 pub(crate) fn metrics(call: &Call) -> Result<Response> {
     let facts = call.api.facts()?;
     let balancers = super::balancers::of_node(call.node(), &facts.db, &facts.status.node);
-    let page = metrics::page(&facts, &balancers, &call.api.monitor.event_counts(&facts.db));
+    let page = metrics::page(
+        &facts,
+        &call.api.recorder.counters(),
+        &balancers,
+        &call.api.monitor.event_counts(&facts.db),
+    );
     Ok(([(axum::http::header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], page)
         .into_response())
 }

@@ -21,6 +21,8 @@ pub const FEATURE_LEVEL: u32 = 11;
 pub const OWNERS_LEVEL: u32 = 11;
 /// From this level on, a stopping node waits for the peers that need it, and the whole cluster can be shut down.
 pub const STOPS_LEVEL: u32 = 11;
+/// From this level on, there are templates, cloud-init settings, and the records that two sites keep of each other.
+pub const FLEET_LEVEL: u32 = 11;
 
 /// A command with its time and its sender; what goes through the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -40,8 +40,8 @@ pub use apply::restore::{RESTORE_EPOCHS, RESTORE_GENERATIONS, RESTORE_NODES};
 pub use checkpoint::{FileHead, Followed};
 pub use claim::{Access, Claim};
 pub use command::{
-    Answer, Applied, Batch, Command, DecodeError, Envelope, FEATURE_LEVEL, Init, NewNode, NewResource,
-    OWNERS_LEVEL, Ownership, ResourceChange, STOPS_LEVEL, decode_answer, encode_answer,
+    Answer, Applied, Batch, Command, DecodeError, Envelope, FEATURE_LEVEL, FLEET_LEVEL, Init, NewNode,
+    NewResource, OWNERS_LEVEL, Ownership, ResourceChange, STOPS_LEVEL, decode_answer, encode_answer,
 };
 pub use csv_types::hidden::is_secret;
 pub use events::{Event, EventKind, Events, Level, NewEvent};

@@ -2,7 +2,7 @@
 
 use super::group::Group;
 use csv_types::NodeId;
-use csv_types::groups::{DOMAIN, MACHINE};
+use csv_types::groups::{DOMAIN, MACHINE, TEMPLATE};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -165,6 +165,12 @@ impl Resource {
     #[must_use]
     pub fn is_machine(&self) -> bool {
         [MACHINE, DOMAIN].contains(&self.kind.as_str())
+    }
+
+    /// Is it a virtual machine that only serves as the source of others?
+    #[must_use]
+    pub fn is_template(&self) -> bool {
+        self.is_machine() && self.properties.get(TEMPLATE).is_some_and(|value| value == "true")
     }
 
     /// See [`Guard`].

@@ -13,5 +13,6 @@ pub mod local;
 pub mod manager;
 pub mod outage;
 pub mod paused;
+pub mod site_watch;
 pub mod start_order;
 pub mod stop_order;

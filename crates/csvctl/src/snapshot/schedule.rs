@@ -10,7 +10,7 @@ use csv_types::input::Unit;
 use std::path::PathBuf;
 
 const COLLECTION: &str = "snapshot-schedules";
-const OPTIONAL: [&str; 13] = [
+const OPTIONAL: [&str; 14] = [
     "keep-hourly",
     "keep-daily",
     "keep-weekly",
@@ -20,6 +20,7 @@ const OPTIONAL: [&str; 13] = [
     "keep-replicas",
     "keep-backups",
     "replicate-to",
+    "map-volume",
     "backup-to",
     "full-every",
     "verify-every",
@@ -77,6 +78,9 @@ pub(crate) struct SetArgs {
     /// Replicate each snapshot to a volume of this cluster, or through SSH to one of another.
     #[arg(long, value_name = "[HOST:]VOLUME")]
     replicate_to: Option<String>,
+    /// Replicate the files of VMs on one volume to another volume than the rest; may be repeated.
+    #[arg(long, value_name = "VOLUME=VOLUME", value_parser = crate::args::key_value)]
+    map_volume: Vec<(String, String)>,
     /// Also back up each VM to this directory, which every node must have mounted.
     #[arg(long, value_name = "DIR")]
     backup_to: Option<PathBuf>,
@@ -148,6 +152,7 @@ fn set(api: &Api, args: SetArgs) -> Result<()> {
         keep_replicas: args.keep_replicas,
         keep_backups: args.keep_backups,
         replicate_to: args.replicate_to,
+        map_volumes: args.map_volume.into_iter().collect(),
         backup_to: args.backup_to.map(|directory| api.node_path(&directory)).transpose()?,
         full_every: args.full_every,
         verify_every_s: args.verify_every,
@@ -158,8 +163,11 @@ fn set(api: &Api, args: SetArgs) -> Result<()> {
         patch.0.retain(|name, _| name != field || given.is_some());
     }
     for option in args.unset {
-        let field =
-            if option == "verify-every" { "verify_every_s".to_owned() } else { option.replace('-', "_") };
+        let field = match option.as_str() {
+            "verify-every" => "verify_every_s".to_owned(),
+            "map-volume" => "map_volumes".to_owned(),
+            other => other.replace('-', "_"),
+        };
         ensure!(!patch.sets(&field), "--{option} is both set and unset");
         patch.clear(&field);
     }
@@ -209,7 +217,8 @@ fn row(schedule: Schedule) -> [String; 9] {
         ),
         keep,
         time(schedule.last_unix_ms),
-        spec.replicate_to.unwrap_or_default(),
+        spec.replicate_to.unwrap_or_default()
+            + &String::from_iter(spec.map_volumes.iter().map(|(from, to)| format!(", {from}={to}"))),
         time(schedule.replicated_unix_ms),
         time(schedule.backed_up_unix_ms),
         schedule.error.or(schedule.replication_error).or(schedule.backup_error).unwrap_or_default(),

@@ -7,9 +7,7 @@ use crate::backup::KeepArgs;
 use crate::output;
 use crate::target::Target;
 use anyhow::{Context as _, Result, bail, ensure};
-use csv_api_client::model::{
-    BODY_BYTES_MAX, ReceivedSnapshot, SiteRoster, Snapshot, SnapshotOffer, SnapshotOrigin, Snapshots,
-};
+use csv_api_client::model::{ReceivedSnapshot, Snapshot, SnapshotOffer, SnapshotOrigin, Snapshots};
 use csv_file_helper::replication::{Destination, Inbox, Link, Receiver, Status, Token, Transfer, id_of};
 use csv_types::mount_point;
 use csv_types::snapshot::Owner;
@@ -67,9 +65,6 @@ pub(crate) struct ReceiveArgs {
     /// Remove the unfinished transfer with this token instead.
     #[arg(long, value_name = "TOKEN", conflicts_with_all = ["input", "keep", "status"])]
     discard: Option<Token>,
-    /// Read the sending cluster's list of VMs instead. Its schedules use this.
-    #[arg(long, conflicts_with_all = ["input", "keep", "status", "discard"])]
-    roster: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -208,6 +203,16 @@ fn admit(
     {
         origin.name = format!("{}-{}", origin.name, &id.to_string()[..4]);
     }
+    // The files of a VM on several volumes arrive under one name.
+    let set = |of: &SnapshotOrigin| Some(of.vm.as_ref()?.part.as_ref()?.set);
+    let siblings = Vec::from_iter(snapshots.iter().filter(|other| {
+        other.received && set(&other.origin).is_some() && set(&other.origin) == set(&origin)
+    }));
+    if siblings.iter().any(|other| other.origin.name == origin.name) {
+        let mut names = (2..).map(|number| format!("{}+{number}", origin.name));
+        origin.name =
+            names.find(|name| siblings.iter().all(|other| other.origin.name != *name)).unwrap_or_default();
+    }
     if let Some(known) =
         snapshots.iter().find(|other| other.origin.name == origin.name || id_of(other) == token.snapshot)
     {
@@ -232,11 +237,6 @@ fn admit(
 pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result<()> {
     let config = target.enter()?;
     let api = Api::local(config.clone(), json);
-    if args.roster {
-        let roster: SiteRoster = serde_json::from_reader(std::io::stdin().lock().take(BODY_BYTES_MAX as u64))
-            .context("the input is not a list of VMs, or is too long")?;
-        return api.order("POST", &path("volumes", &args.volume, "/site-rosters"), &roster).map(drop);
-    }
     let Snapshots { snapshots, capable_volumes, unavailable_volumes, .. } =
         fetch(&api, Some(&args.volume), None)?;
     if let Some((volume, why)) = unavailable_volumes.first_key_value() {

@@ -2,7 +2,7 @@
 
 use crate::api::Api;
 use anyhow::{Result, ensure};
-use csv_api_client::model::{BatchOutcome, Node, Vm, VmBatch};
+use csv_api_client::model::{BatchOutcome, Change, Node, Vm, VmBatch};
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("selection").required(true))]
@@ -13,7 +13,7 @@ pub(crate) struct BatchArgs {
     /// Names of the virtual machines.
     #[arg(value_name = "VM", group = "selection")]
     vms: Vec<String>,
-    /// Select all virtual machines.
+    /// Select all virtual machines. Templates are included only in a snapshot.
     #[arg(long, group = "selection")]
     all: bool,
     /// Select the virtual machines on this node.
@@ -37,12 +37,25 @@ pub(super) fn run(
             .transpose()?
             .map(|node| node.name);
         let listed = api.get::<Vec<Vm>>("/v1/vms")?.into_iter();
-        vms = listed.filter(|vm| all || vm.node == node).map(|vm| vm.name).collect();
+        vms = listed
+            .filter(|vm| {
+                (all || vm.node == node) && (!vm.template || action.eq_ignore_ascii_case("snapshot"))
+            })
+            .map(|vm| vm.name)
+            .collect();
         ensure!(!vms.is_empty(), "no virtual machine is selected; `csvctl vm list` shows where they are");
     }
     let batch = VmBatch { action: serde_json::from_value(action.to_lowercase().into())?, vms, to, snapshot };
-    let change = api.attempt("POST", "/v1/vm-batches", &batch)?;
+    report(api, api.attempt("POST", "/v1/vm-batches", &batch)?, |_| "done".to_owned())
+}
+
+/// Prints the outcome for each VM of a task. `success` words that for a VM.
+pub(crate) fn report(api: &Api, change: Change, success: impl Fn(&str) -> String) -> Result<()> {
     let outcomes: Vec<BatchOutcome> = serde_json::from_value(change.result()).unwrap_or_default();
-    api.print(outcomes, ["VM", "RESULT"], |of| [of.vm, of.error.unwrap_or_else(|| "done".to_owned())])?;
+    if !outcomes.is_empty() || change.task.as_ref().is_none_or(|task| task.problem.is_none()) {
+        api.print(outcomes, ["VM", "RESULT"], |of| {
+            [of.vm.clone(), of.error.unwrap_or_else(|| success(&of.vm))]
+        })?;
+    }
     change.check().map(drop)
 }

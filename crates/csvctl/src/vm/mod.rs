@@ -2,10 +2,11 @@
 //! libvirt, by default in a group of its name; what is not here is done with `csvctl group` and `csvctl resource`.
 
 mod add;
-mod batch;
+pub(crate) mod batch;
 pub(crate) mod devices;
 mod power;
 mod show;
+mod templates;
 
 use crate::api::{Api, path};
 use crate::backup;
@@ -141,6 +142,20 @@ pub(crate) enum VmCommand {
         #[arg(long)]
         snapshot: Option<String>,
     },
+    /// Turn a stopped virtual machine or a snapshot into a template, which cannot start and whose disks cannot be written.
+    Template(templates::TemplateArgs),
+    /// Create virtual machines from a template, each in its own directory and with its own cloud-init settings.
+    Deploy(templates::DeployArgs),
+    /// Rank the virtual machines by their load, now or in the last week, or by their space.
+    Top(crate::history::TopArgs),
+    /// Show a virtual machine's load and events, for up to a week.
+    History {
+        /// Name of the virtual machine.
+        #[arg(value_name = "VM")]
+        name: String,
+        #[command(flatten)]
+        period: crate::history::PeriodArgs,
+    },
     /// Run an action on a virtual machine, such as pause, resume, reset, powerdown or screendump; `csvctl
     /// resource types VirtualMachine` lists all verbs.
     Control {
@@ -159,25 +174,8 @@ pub(crate) fn run(command: VmCommand, api: &Api) -> anyhow::Result<()> {
         VmCommand::Add(args) => add::run(api, args),
         VmCommand::Device(command) => devices::run(command, api),
         VmCommand::Reboot { name } => power::reboot(api, &name),
-        VmCommand::Import { domain, group } => {
-            let import = VmImport { group };
-            let change = api.call("POST", &path("vms", &domain, "/import"), &import)?;
-            let rest = format!(
-                "if {domain} is listed, it cannot fail over until you start it and run `csvctl resource set {domain} --possible ''`"
-            );
-            let result = api.finish(change).context(rest)?.check()?.result();
-            power::report(api, result["name"].as_str().unwrap_or(&domain), import.group.is_some())
-        }
-        VmCommand::Export { name } => {
-            let change = api.call("POST", &path("vms", &name, "/export"), &())?;
-            let rest = format!(
-                "if {name} is listed as running, repeat the export; if as off, run `csvctl vm remove {name}`"
-            );
-            let result = api.finish(change).context(rest)?.check()?.result();
-            let node = result["node"].as_str().unwrap_or_default();
-            let next = format!("run `virsh autostart {name}` there to start it at boot");
-            api.show(&result, || format!("{name} was exported to libvirt and is running on {node}; {next}"))
-        }
+        VmCommand::Import { domain, group } => import(api, domain, group),
+        VmCommand::Export { name } => export(api, name),
         VmCommand::Remove { name, disks: false } => power::remove(api, &name),
         VmCommand::Remove { name, disks: true } => power::remove_with_disks(api, &name),
         VmCommand::Rename { name, new_name } => {
@@ -186,6 +184,10 @@ pub(crate) fn run(command: VmCommand, api: &Api) -> anyhow::Result<()> {
                 format!("virtual machine {name} is now named {new_name}")
             })
         }
+        VmCommand::Template(args) => templates::convert(api, args),
+        VmCommand::Deploy(args) => templates::deploy(api, args),
+        VmCommand::Top(args) => crate::history::top(api, &args),
+        VmCommand::History { name, period } => crate::history::of_vm(api, &name, &period),
         VmCommand::Batch(args) => batch::run(api, args),
         VmCommand::Start { name, no_wait } => power::switch(api, &name, "start", &(), no_wait),
         VmCommand::Stop { name, how, no_wait } => power::stop(api, &name, how, no_wait),
@@ -209,7 +211,7 @@ pub(crate) fn run(command: VmCommand, api: &Api) -> anyhow::Result<()> {
             })
         }
         VmCommand::Clone { name, new_name, snapshot } => {
-            let order = VmClone { name: new_name, snapshot };
+            let order = VmClone { name: new_name, snapshot, template: None };
             let result = api.order("POST", &path("vms", &name, "/clone"), &order)?.result();
             api.show(&result, || {
                 format!("Cloned {name}. Start the clone with `csvctl vm start {}`.", order.name)
@@ -219,4 +221,25 @@ pub(crate) fn run(command: VmCommand, api: &Api) -> anyhow::Result<()> {
             resource::control(api, &power::resource_of(api, &name)?.name, verb)
         }
     }
+}
+
+fn import(api: &Api, domain: String, group: Option<String>) -> anyhow::Result<()> {
+    let import = VmImport { group };
+    let change = api.call("POST", &path("vms", &domain, "/import"), &import)?;
+    let rest = format!(
+        "if {domain} is listed, it cannot fail over until you start it and run `csvctl resource set {domain} --possible ''`"
+    );
+    let result = api.finish(change).context(rest)?.check()?.result();
+    power::report(api, result["name"].as_str().unwrap_or(&domain), import.group.is_some())
+}
+
+fn export(api: &Api, name: String) -> anyhow::Result<()> {
+    let change = api.call("POST", &path("vms", &name, "/export"), &())?;
+    let rest = format!(
+        "if {name} is listed as running, repeat the export; if as off, run `csvctl vm remove {name}`"
+    );
+    let result = api.finish(change).context(rest)?.check()?.result();
+    let node = result["node"].as_str().unwrap_or_default();
+    let next = format!("run `virsh autostart {name}` there to start it at boot");
+    api.show(&result, || format!("{name} was exported to libvirt and is running on {node}; {next}"))
 }

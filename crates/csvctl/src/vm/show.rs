@@ -67,6 +67,7 @@ fn row(vm: &Vm) -> Value {
         "doing": doing(vm),
         "percent": movement(vm).and_then(|moving| moving.percent),
         "pending_changes": vm.pending_changes,
+        "template": vm.template,
     })
 }
 

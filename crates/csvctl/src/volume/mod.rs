@@ -64,6 +64,13 @@ pub(crate) enum VolumeCommand {
     },
     /// List the volumes with their owner, state and reservations.
     List,
+    /// Show a volume's I/O, used space and events, for up to a week.
+    History {
+        /// Name of the volume; optional if there is only one.
+        volume: Option<String>,
+        #[command(flatten)]
+        period: crate::history::PeriodArgs,
+    },
     /// Show a volume's state, space and settings, and each node's I/O mode.
     Show {
         /// Name of the volume; optional if there is only one.
@@ -207,6 +214,7 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
         VolumeCommand::List => show::list(&api()?),
         VolumeCommand::Luns => show::luns(&api()?),
         VolumeCommand::Show { volume } => show::one(&api()?, volume),
+        VolumeCommand::History { volume, period } => history(&api()?, volume, &period),
         VolumeCommand::State { volume } => show::state(&api()?, volume),
         VolumeCommand::Redirect { switch, node, volume } => {
             set_mode(volume, ModeSpec { redirected: Some(switch.is_on()), node, ..same })
@@ -259,6 +267,10 @@ pub(crate) fn run(command: VolumeCommand, target: &Target, json: bool) -> anyhow
             client::ask_socket(&node::socket(&config), &request, client::LIMIT).map(drop)
         }
     }
+}
+
+fn history(api: &Api, volume: Option<String>, period: &crate::history::PeriodArgs) -> anyhow::Result<()> {
+    crate::history::of_volume(api, &select::volume(api, volume)?, period)
 }
 
 fn evacuate(api: &Api, name: &str, options: crate::vm::devices::MoveArgs) -> anyhow::Result<()> {

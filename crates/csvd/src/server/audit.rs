@@ -44,7 +44,13 @@ pub(super) fn admit(request: &ClusterRequest) -> anyhow::Result<Option<String>> 
         Is::RecordRepair(ask) => {
             format!("volume check or repair: {} is {}", ask.key, ask.value.as_deref().unwrap_or("cleared"))
         }
-        Is::Status(_) | Is::CatchUp(_) | Is::Db(_) | Is::Check(_) | Is::FenceTest(_) | Is::OpenFiles(_) => {
+        Is::Status(_)
+        | Is::CatchUp(_)
+        | Is::Db(_)
+        | Is::Check(_)
+        | Is::FenceTest(_)
+        | Is::OpenFiles(_)
+        | Is::History(_) => {
             return Ok(None);
         }
         Is::Command(_)

@@ -12,6 +12,7 @@ mod old_paths;
 mod open;
 mod probe;
 mod staging;
+mod templates;
 #[cfg(test)]
 mod tests;
 mod uploads;
@@ -27,6 +28,7 @@ pub use images::ImageJob;
 pub use old_paths::OldPaths;
 pub use open::{NodeOpenFiles, OpenFiles};
 pub use staging::{Staged, StagingStep};
+pub use templates::as_own_directory;
 pub use usage::{EarlierSnapshot, Intent, Known, Recorded, Subject, Usage, User};
 pub use vm_disks::{DiskJob, DiskStep};
 pub use vm_files::{OwnFile, VmFiles, VmFilesJob};
@@ -128,7 +130,7 @@ impl Operation {
                 | Operation::ProbePath(_)
                 | Operation::Image(ImageJob::Sizes(_))
         ) || matches!(self, Operation::VmDisks(job) if matches!(job.step, List | IsSaved | Check { .. } | Plan { .. }))
-            || matches!(self, Operation::Vm(job) if matches!(**job, VmFilesJob::PlanRestore(_)))
+            || matches!(self, Operation::Vm(job) if matches!(**job, VmFilesJob::PlanRestore(_) | VmFilesJob::Captured { .. }))
             || matches!(self, Operation::Backup(job) if matches!(**job, crate::backup::BackupJob::List { .. }))
     }
 }

@@ -10,6 +10,7 @@ use csv_types::mount_point;
 use csv_vm::attributes::Attributes;
 use csv_vm::chain::{self, Chains};
 use csv_vm::files::{Location, Locator};
+use csv_vm::references::{Network, References};
 use csv_vm::vm_copy::{self, Renames};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,14 @@ pub enum VmFilesJob {
     Describe { vm: Resource, live_disks: Vec<PathBuf>, mark: Option<Uuid>, volumes: BTreeMap<String, bool> },
     /// [`VmFiles`], with only those that can be read. `mark` is as for `Describe`.
     Reachable { vm: Resource, mark: Option<Uuid>, volumes: BTreeMap<String, bool> },
+    /// `BTreeMap<String, Vec<String>>`: the names of the VMs that have each file or backing file that can be read.
+    Captured { vms: Vec<Resource>, volumes: BTreeMap<String, bool> },
+    /// `()`. Marks files as a template's disks, or removes that mark.
+    Protect { files: Vec<PathBuf>, is_on: bool },
+    /// `References`: those of a libvirt definition.
+    References(PathBuf),
+    /// `()`. Removes a directory if it is empty and was created for one VM.
+    RemoveDirectory(PathBuf),
     /// `Vec<Attributes>`: those of the directories above a file, nearest first.
     Directories(PathBuf),
     /// `()`. Creates the missing directories above `path` with these attributes.
@@ -52,9 +61,10 @@ pub enum VmFilesJob {
     /// `bool`: whether its backing file is qcow2. Makes a qcow2 image from outside the cluster name exactly this backing file, or none.
     Relink { image: PathBuf, backing: Option<PathBuf> },
     /// `()`. As `Definition`, for a file that is not published yet.
-    Redefine { file: PathBuf, name: String, renames: Renames, is_clone: bool, is_isolated: bool },
+    Redefine { file: PathBuf, name: String, renames: Renames, is_clone: bool, network: Network },
     /// `Vec<OwnFile>`: the writable disks, the firmware's and the TPM's state, the saved state and the definition.
-    Own { vm: Resource, mark: Uuid, volumes: BTreeMap<String, bool> },
+    /// `more` are further files, unless they are gone.
+    Own { vm: Resource, more: Vec<PathBuf>, mark: Uuid, volumes: BTreeMap<String, bool> },
     /// `()`. Deletes those that are still the same files. The mark tells them from later files with the same inode numbers.
     Delete { files: Vec<OwnFile>, mark: Uuid, volumes: BTreeMap<String, bool> },
 }
@@ -90,6 +100,20 @@ pub(super) fn run(mount_dir: &Path, job: VmFilesJob) -> Result<Value> {
         VmFilesJob::Reachable { vm, mark, volumes } => {
             json!(marked(reachable(&Locator::new(mount_dir, &volumes, &|_| {}), mount_dir, &vm), mark))
         }
+        VmFilesJob::Captured { vms, volumes } => {
+            json!(captured(&Locator::new(mount_dir, &volumes, &|_| {}), mount_dir, &vms))
+        }
+        VmFilesJob::Protect { files, is_on } => {
+            json!(
+                files.iter().try_for_each(|file| super::templates::protect(file, is_on).at(file.display()))?
+            )
+        }
+        VmFilesJob::References(file) => {
+            json!(References::of_definition(&read_definition(&file).at(file.display())?))
+        }
+        VmFilesJob::RemoveDirectory(path) => {
+            json!(super::templates::remove_directory(&path).at(path.display())?)
+        }
         VmFilesJob::Directories(file) => json!(Attributes::above(&file).at(file.display())?),
         VmFilesJob::CreateDirectories { volume: name, path, like } => {
             json!(create_directories(&volume(&name)?, &path, &like)?)
@@ -100,10 +124,7 @@ pub(super) fn run(mount_dir: &Path, job: VmFilesJob) -> Result<Value> {
         VmFilesJob::NewGeneration(file) => json!(new_generation(&file).at(file.display())?),
         VmFilesJob::PlanRestore(query) => json!(vm_restore::plan(mount_dir, &query)?),
         VmFilesJob::Definition { source: (from, source), target, name, renames, is_clone } => {
-            let edit = |text: &str| match name.as_deref() {
-                Some(name) if is_clone => vm_copy::clone_definition(text, name, &renames),
-                name => vm_copy::relocated_definition(&vm_copy::with_new_generation(text), name, &renames),
-            };
+            let edit = |text: &str| redefined(text, name.as_deref(), &renames, is_clone);
             let (source, path) = (VolumePath::parse(&source)?, VolumePath::parse(&target.temporary)?);
             json!(copy::definition((&volume(&from)?, &source), &volume(&target.volume)?, &path, edit)?)
         }
@@ -118,28 +139,52 @@ pub(super) fn run(mount_dir: &Path, job: VmFilesJob) -> Result<Value> {
             let failed = |error| Problem::conflict(format!("cannot use {}: {error:#}", image.display()));
             json!(vm_restore::relink(&image, backing.as_deref()).map_err(failed)?)
         }
-        VmFilesJob::Redefine { file, name, renames, is_clone, is_isolated } => {
-            json!(copy::rewrite(&file, |text| {
-                let text = if is_isolated {
-                    vm_copy::definition_without_network(text)
-                } else {
-                    vm_copy::with_new_generation(text)
-                };
-                if is_clone {
-                    vm_copy::clone_definition(&text, &name, &renames)
-                } else {
-                    vm_copy::relocated_definition(&text, Some(&name), &renames)
-                }
-            })?)
+        VmFilesJob::Redefine { file, name, renames, is_clone, network } => {
+            json!(copy::rewrite(&file, |text| redefined(text, Some(&name), &renames, is_clone)
+                .map(|copy| network.applied(&copy, text)))?)
         }
-        VmFilesJob::Own { vm, mark, volumes } => {
-            json!(own(&Locator::new(mount_dir, &volumes, &|_| {}), mount_dir, &vm, mark)?)
+        VmFilesJob::Own { vm, more, mark, volumes } => {
+            json!(own(&Locator::new(mount_dir, &volumes, &|_| {}), mount_dir, &vm, more, mark)?)
         }
         VmFilesJob::Delete { files, mark, volumes } => {
             let locator = Locator::new(mount_dir, &volumes, &|_| {});
             json!(files.iter().try_for_each(|file| delete(&locator, file, mark))?)
         }
     })
+}
+
+fn redefined(
+    text: &str,
+    name: Option<&str>,
+    renames: &Renames,
+    is_clone: bool,
+) -> std::result::Result<String, String> {
+    match name {
+        Some(name) if is_clone => vm_copy::clone_definition(text, name, renames),
+        name => vm_copy::relocated_definition(&vm_copy::with_new_generation(text), name, renames),
+    }
+}
+
+fn read_definition(path: &Path) -> std::io::Result<String> {
+    std::io::read_to_string(std::io::Read::take(
+        std::fs::File::open(path)?,
+        csv_vm::files::DEFINITION_BYTES_MAX,
+    ))
+}
+
+fn captured(
+    locator: &Locator<'_>,
+    mount_dir: &Path,
+    vms: &[Resource],
+) -> BTreeMap<String, std::collections::BTreeSet<String>> {
+    let mut users = BTreeMap::<_, std::collections::BTreeSet<_>>::new();
+    for vm in vms {
+        let VmFiles { files, backing, .. } = reachable(locator, mount_dir, vm);
+        for file in files.into_values().chain(backing.into_values().flatten()) {
+            users.entry(file).or_default().insert(vm.name.clone());
+        }
+    }
+    users
 }
 
 fn marked(own: VmFiles, vm: Option<Uuid>) -> VmFiles {
@@ -207,10 +252,16 @@ fn new_generation(definition: &Path) -> std::io::Result<()> {
     file.sync_all()
 }
 
-fn own(locator: &Locator<'_>, mount_dir: &Path, vm: &Resource, mark: Uuid) -> Result<Vec<OwnFile>> {
+fn own(
+    locator: &Locator<'_>,
+    mount_dir: &Path,
+    vm: &Resource,
+    more: Vec<PathBuf>,
+    mark: Uuid,
+) -> Result<Vec<OwnFile>> {
     let files = vm_copy::existing_files(locator, mount_dir, &vm.kind, &vm.properties)
         .map_err(|path| unreadable(&path))?;
-    let saved = vm_copy::saved_files(&vm.name, &vm.kind, &vm.properties).into_iter();
+    let saved = vm_copy::saved_files(&vm.name, &vm.kind, &vm.properties).into_iter().chain(more);
     let saved = saved.filter_map(|path| {
         if let Location::OnVolume(real) = locator.locate(&path) { Some(real) } else { None }
     });
@@ -233,5 +284,6 @@ fn delete(locator: &Locator<'_>, OwnFile { path, inode }: &OwnFile, vm: Uuid) ->
     if found.is_some_and(|file| file.ino() == *inode) && vm_restore::is_marked(path, vm) {
         if_exists(std::fs::remove_file(path)).at(path.display())?;
     }
-    std::fs::File::open(directory).and_then(|directory| directory.sync_all()).at(path.display())
+    std::fs::File::open(&directory).and_then(|directory| directory.sync_all()).at(path.display())?;
+    super::templates::remove_directory(&directory).at(directory.display())
 }

@@ -192,7 +192,10 @@ fn check_backing(
 pub(super) fn pin_backing(image: &Path, backing: &Path) -> anyhow::Result<()> {
     let named = backing_of(image).map_err(|why| anyhow!("the image {why}"))?;
     if named.is_some_and(|named| named.name.is_relative()) {
-        relink(image, Some(backing)).map(drop)
+        let is_protected = super::templates::is_protected(image);
+        super::templates::protect(image, false)?;
+        relink(image, Some(backing))?;
+        Ok(super::templates::protect(image, is_protected)?)
     } else {
         Ok(())
     }

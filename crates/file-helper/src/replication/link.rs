@@ -3,7 +3,7 @@
 use super::{Destination, Digests, Token, Transfer, digests, id_of, newest_base};
 use crate::pace::Pace;
 use anyhow::{Context as _, Result, bail};
-use csv_api_client::model::{Problem, Retention, SiteRoster, Snapshot};
+use csv_api_client::model::{Problem, Retention, Snapshot};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -77,6 +77,12 @@ pub struct Link {
 struct Peer(Child, File);
 
 impl Peer {
+    fn start(mut command: Command) -> Result<Peer> {
+        let errors = tempfile::tempfile()?;
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors.try_clone()?).spawn();
+        Ok(Peer(child.with_context(|| format!("cannot run {}", command.get_program().display()))?, errors))
+    }
+
     /// Returns its output.
     fn finish(self, failure: &str) -> Result<Vec<u8>> {
         let (Peer(child, mut errors), mut said) = (self, Vec::new());
@@ -93,45 +99,49 @@ impl Peer {
     }
 }
 
+/// `ssh HOST csvctl WORDS`.
+fn remote(host: &str, words: impl Iterator<Item = String>) -> Command {
+    let mut command = Command::new("ssh");
+    command.args([
+        "-o",
+        "BatchMode=yes",
+        "-o",
+        "ConnectTimeout=30",
+        "-o",
+        "ServerAliveInterval=30",
+        "--",
+        host,
+        "csvctl",
+    ]);
+    // The remote shell splits the command again.
+    command.args(words.map(|word| shell_words::quote(&word).into_owned()));
+    command
+}
+
+/// Posts to the API of another cluster, and waits for the task that this starts.
+fn post(host: &str, path: &str, body: &Value) -> Result<Value> {
+    let mut peer =
+        Peer::start(remote(host, ["api", "POST", path, "-", "--wait"].map(str::to_owned).into_iter()))?;
+    let sent = peer.0.stdin.take().context("no pipe")?.write_all(&serde_json::to_vec(body)?);
+    let reply = peer.reply(&format!("the request to {host} has failed"))?;
+    Ok(sent.map(|()| reply)?)
+}
+
 impl Link {
     /// Starts `csvctl snapshot VERB` for the destination's volume.
     fn start(&self, verb: &str, options: Vec<String>) -> Result<Peer> {
         let words = ["--json", "snapshot", verb].map(str::to_owned).into_iter();
         let words = words.chain([format!("--volume={}", self.to.volume)]).chain(options);
-        let mut command;
         if let Some(host) = &self.to.host {
-            command = Command::new("ssh");
-            command.args([
-                "-o",
-                "BatchMode=yes",
-                "-o",
-                "ConnectTimeout=30",
-                "-o",
-                "ServerAliveInterval=30",
-                "--",
-                host,
-                "csvctl",
-            ]);
-            // The remote shell splits the command again.
-            command.args(words.map(|word| shell_words::quote(&word).into_owned()));
-        } else {
-            command = Command::new(std::env::current_exe()?);
-            command.arg("--config").arg(&self.config).args(words);
+            return Peer::start(remote(host, words));
         }
-        let errors = tempfile::tempfile()?;
-        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors.try_clone()?).spawn();
-        Ok(Peer(child.with_context(|| format!("cannot run {}", command.get_program().display()))?, errors))
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg("--config").arg(&self.config).args(words);
+        Peer::start(command)
     }
 
     pub fn status(&self) -> Result<Status> {
         self.start("receive", vec!["--status".to_owned()])?.reply("the destination could not be queried")
-    }
-
-    fn report(&self, roster: &SiteRoster) -> Result<()> {
-        let mut peer = self.start("receive", vec!["--roster".to_owned()])?;
-        let sent = peer.0.stdin.take().context("no pipe")?.write_all(&serde_json::to_vec(roster)?);
-        peer.finish("the destination did not accept them; it needs this release too")?;
-        Ok(sent?)
     }
 
     /// `meter` gets the pipe, and the bytes to expect if they are known. See [`Transfer::send`] for `confirm`.
@@ -189,9 +199,9 @@ pub enum LinkJob {
     /// [`Status`].
     Status(Link),
     /// `()`.
-    Push { link: Link, transfer: Transfer, status: Status, keep: Retention },
-    /// `()`.
-    Report { link: Link, roster: SiteRoster },
+    Push { link: Link, transfer: Transfer, status: Status, keep: Option<Retention> },
+    /// The reply of the API that `ssh HOST csvctl` reaches.
+    Post { host: String, path: String, body: Value },
     /// [`Comparison`].
     Compare { link: Link, snapshot: Snapshot, mibps: Option<u32> },
 }
@@ -225,9 +235,9 @@ impl LinkJob {
             LinkJob::Status(link) => link.status().map(|status| json!(status)),
             LinkJob::Push { link, transfer, status, keep } => {
                 let meter = |pipe, expected_bytes| Reporting { pipe, expected_bytes, bytes: 0 };
-                link.push((transfer, &status), Some(&keep), meter, || Ok(())).map(|()| Value::Null)
+                link.push((transfer, &status), keep.as_ref(), meter, || Ok(())).map(|()| Value::Null)
             }
-            LinkJob::Report { link, roster } => link.report(&roster).map(|()| Value::Null),
+            LinkJob::Post { host, path, body } => post(&host, &path, &body),
             LinkJob::Compare { link, snapshot, mibps } => {
                 link.compare(&snapshot, mibps).map(|found| json!(found))
             }

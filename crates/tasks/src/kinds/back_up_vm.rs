@@ -158,6 +158,9 @@ impl BackUpVm {
         {
             return Ok(Flow::Done);
         }
+        db.vm_by_id(self.id)
+            .map(|vm| crate::sites::custody::check_backup(&db, &task.view()?, vm))
+            .transpose()?;
         let own = db.vm_by_id(self.id).map(|vm| vm::paths(task, &db, vm)).transpose()?.unwrap_or_default();
         // An undo must find the snapshot even if its step was never recorded.
         self.volumes = paths::by_volume(task, &db, &own)?.into_keys().collect();
@@ -232,6 +235,8 @@ impl BackUpVm {
 
     fn copy(&mut self, task: &Running) -> Result<Flow> {
         let (Place { shelf, name, snapshot, .. }, db) = (self.place()?, task.node().fresh_db()?);
+        let volumes = self.volumes.iter().filter_map(|volume| Some(db.volumes.get(volume)?.id.0));
+        volumes.chain([self.id]).for_each(|id| task.node().mark(id, csv_api_client::model::MarkKind::Backup));
         let inventory = self.snapshots(task, snapshot)?;
         let parts = inventory.check_listed(&self.volumes).and_then(|()| inventory.find(snapshot))?;
         let (label, listed) = (parts[0].label(), self.listed(task)?);

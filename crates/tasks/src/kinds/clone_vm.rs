@@ -1,17 +1,20 @@
-//! Creates a stopped copy of a VM, or of one of its snapshots.
+//! Creates a stopped copy of a VM, of one of its snapshots, or of a template.
 
 use super::{Kind, Step, staged};
 use crate::edits::{self, named_vm};
 use crate::machine::Flow;
 use crate::snapshots::sets::{self, Inventory};
 use crate::snapshots::vm;
+use crate::templates::{self, Settings};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running, names, paths};
 use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
-use csv_cluster::db::{Claim, ClusterDb, Volume};
-use csv_file_helper::files::{Operation, Staged, VmFilesJob};
+use csv_cluster::db::{Access, Claim, ClusterDb, Volume};
+use csv_file_helper::files::{Operation, Staged, VmFilesJob, as_own_directory};
+use csv_types::groups::TEMPLATE;
 use csv_types::snapshot::{DIRECTORY, RefusalKind, VmLabel};
+use csv_vm::qemu::cloud_init;
 use csv_vm::vm_copy::{self, Renames};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -29,6 +32,24 @@ pub struct CloneVm {
     /// Each with the path of its source on its volume, by the path in the original's configuration.
     files: BTreeMap<String, (String, Staged)>,
     renames: Renames,
+    /// With the keys of `files`. The previous release clones only within a volume.
+    #[serde(default)]
+    source_volumes: BTreeMap<String, String>,
+    /// The copy is a template.
+    #[serde(default)]
+    is_template: bool,
+    #[serde(default)]
+    deployed: Option<Deployed>,
+}
+
+/// What a VM from a template gets.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Deployed {
+    /// The absolute path of the directory for its files.
+    pub directory: String,
+    pub settings: Settings,
+    /// Otherwise the source is the first VM of the deployment, which has copied the template to their volume.
+    pub is_from_template: bool,
 }
 
 impl CloneVm {
@@ -57,6 +78,71 @@ impl CloneVm {
         }
         edits::rehearse(db, &edits::definition(db, &clone.name, names::MACHINE, BTreeMap::new())?)
             .map(|()| clone)
+    }
+
+    #[must_use]
+    pub fn as_template(self, is_template: bool) -> CloneVm {
+        CloneVm { is_template, ..self }
+    }
+
+    /// The source's own files are cloned, since nothing changes them.
+    #[must_use]
+    pub fn deployed(self, deployed: Deployed) -> CloneVm {
+        CloneVm { is_temporary: false, deployed: Some(deployed), ..self }
+    }
+
+    fn is_from_template(&self) -> bool {
+        self.deployed.as_ref().is_some_and(|deployed| deployed.is_from_template)
+    }
+
+    /// Fails unless the source of a deployment is still what it was planned as.
+    fn check_source(&self, db: &ClusterDb) -> Result<()> {
+        let Some(deployed) = &self.deployed else { return Ok(()) };
+        let source = named_vm(db, &self.source)?;
+        let is_unchanged = match deployed.is_from_template {
+            true => source.is_template(),
+            false => {
+                db.groups.get(&source.group).is_some_and(|group| group.owner.or(group.last_owner).is_none())
+            }
+        };
+        let detail =
+            format!("{}, which it is cloned from, has been started or is no longer a template", self.source);
+        if is_unchanged { Ok(()) } else { Err(Problem::conflict(detail)) }
+    }
+
+    fn target(&self, original: &str) -> String {
+        let mut target = vm_copy::clone_path(original, &self.label.name, &self.name);
+        if let Some((deployed, (_, name))) = self.deployed.as_ref().zip(target.rsplit_once('/')) {
+            target = format!("{}/{name}", deployed.directory);
+        }
+        // Files of several directories may have one name.
+        while self.renames.values().any(|other| *other == target) {
+            target = vm_copy::clone_path(&target, "/", &self.renames.len().to_string());
+        }
+        target
+    }
+
+    /// Fills one file of a deployment. Its directory is as private as the source's.
+    fn deploy(&self, task: &Running, configured: &String, source: (&str, &str), file: &Staged) -> Result<()> {
+        staged::adopt(task, file, staged::directories(task, source)?, None, false)?;
+        let backing = self.label.backing.as_ref().and_then(|chains| chains.get(configured)?.first());
+        backing.map_or(Ok(()), |backing| {
+            helper(
+                task,
+                VmFilesJob::PinBacking { image: staged::temporary_path(task, file), backing: backing.into() },
+            )
+        })
+    }
+
+    fn properties(&self) -> BTreeMap<String, String> {
+        let mut properties =
+            vm_copy::clone_properties(&self.label.kind, &self.label.properties, &self.renames);
+        if let Some(deployed) = &self.deployed {
+            properties.retain(|key, _| !key.starts_with(cloud_init::PREFIX));
+            properties.extend(deployed.settings.clone());
+        }
+        properties.extend(self.is_template.then(|| (TEMPLATE.to_owned(), "true".to_owned())));
+        properties
     }
 
     fn temporary_name(&self, task: &Running) -> String {
@@ -90,52 +176,82 @@ impl CloneVm {
                 Problem::new(ProblemKind::Conflict, detail, "Stop the VM, or move its disks to a new volume.")
             })?;
             self.label = vm::describe(node, &db, source)?.0;
-            task.note(["the disks were copied, because their volume cannot share blocks".to_owned()]);
         }
         if let Some(name) = self.snapshot.as_ref().filter(|_| !self.is_temporary) {
             vm::check_backing(task, &db, &self.label, name)?;
         }
         for (configured, real) in &self.label.files {
             let current = db.respell(&node.config().mount_dir.to_string_lossy(), real, Volume::directory);
-            let target = vm_copy::clone_path(&current, &self.label.name, &self.name);
-            let (file, (_, source)) = (
-                Staged::new(paths::locate_new(node, &db, &target)?, task.id(), self.files.len()),
-                paths::locate(node, &db, real)?,
-            );
-            staged::check(task, &file)?;
+            let (target, (volume, source)) = (self.target(&current), paths::locate(node, &db, real)?);
+            let file = Staged::new(paths::locate_new(node, &db, &target)?, task.id(), self.files.len());
+            if self.deployed.is_none() {
+                staged::check(task, &file)?;
+            }
             let source =
                 self.snapshot.as_ref().map_or(source.clone(), |name| format!("{DIRECTORY}/{name}/{source}"));
+            self.source_volumes.insert(configured.clone(), volume);
             self.files.insert(configured.clone(), (source, file));
             self.renames.insert(configured.clone(), target);
         }
         Ok(Flow::Next)
     }
 
+    fn source_volume<'a>(&'a self, configured: &String, file: &'a Staged) -> &'a str {
+        self.source_volumes.get(configured).unwrap_or(&file.volume)
+    }
+
+    fn fill(&self, task: &Running, configured: &String, path: &str, file: &Staged) -> Result<()> {
+        let source = (self.source_volume(configured, file), path);
+        if self.deployed.is_some() {
+            let like =
+                Vec::from_iter(staged::directories(task, source)?.into_iter().take(1).map(as_own_directory));
+            helper(
+                task,
+                VmFilesJob::CreateDirectories { volume: file.volume.clone(), path: file.path.clone(), like },
+            )?;
+            staged::check(task, file)?;
+        }
+        if self.label.kind == names::DOMAIN && self.label.properties.get("definition") == Some(configured) {
+            let (source, name) = ((source.0.to_owned(), path.to_owned()), Some(self.name.clone()));
+            let job = VmFilesJob::Definition {
+                source,
+                target: file.clone(),
+                name,
+                renames: self.renames.clone(),
+                is_clone: true,
+            };
+            return helper(task, job);
+        }
+        let is_copied = !staged::fill_from(task, source, file)? && source.0 == file.volume;
+        task.note(
+            is_copied.then(|| "the disks were copied, because their volume cannot share blocks".to_owned()),
+        );
+        if self.is_template != templates::is_template(&self.label) {
+            templates::protect(task, vec![staged::temporary_path(task, file)], self.is_template)?;
+        }
+        self.deployed.as_ref().map_or(Ok(()), |_| self.deploy(task, configured, source, file))
+    }
+
     /// The definition is the commit point. The claim keeps the new VM from starting until its files have their names.
     fn copy(&mut self, task: &Running) -> Result<Flow> {
-        let VmLabel { kind, properties, .. } = &self.label;
-        for (configured, (source, file)) in &mut self.files {
-            if kind == names::DOMAIN && properties.get("definition") == Some(configured) {
-                let (source, name, renames) =
-                    ((file.volume.clone(), source.clone()), Some(self.name.clone()), self.renames.clone());
-                let job =
-                    VmFilesJob::Definition { source, target: file.clone(), name, renames, is_clone: true };
-                in_helper::<()>(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)?;
-            } else {
-                staged::fill_from(task, (&file.volume, source), file)?;
-            }
-        }
+        self.check_source(&*task.node().fresh_db()?)?;
+        self.files
+            .iter()
+            .try_for_each(|(configured, (source, file))| self.fill(task, configured, source, file))?;
         self.files.values_mut().try_for_each(|(_, file)| staged::seal(task, file))?;
-        let db = task.node().fresh_db()?;
+        let (db, properties) = (task.node().fresh_db()?, self.properties());
         if db.resources.contains_key(&self.name) {
             return Err(Problem::conflict(format!("{} was created meanwhile", self.name)));
         }
-        task.commit_with(edits::definition(
-            &db,
-            &self.name,
-            kind,
-            vm_copy::clone_properties(kind, properties, &self.renames),
-        )?);
+        let is_shared =
+            |key: &&str| self.deployed.is_none() && !self.is_template && properties.contains_key(*key);
+        task.note([cloud_init::HOSTNAME, cloud_init::ADDRESS].into_iter().filter(is_shared).map(|key| {
+            format!(
+                "warning: {0} has the same {key} as {1}; change it with `csvctl vm set {0} --set {key}=...`",
+                self.name, self.source
+            )
+        }));
+        task.commit_with(edits::definition(&db, &self.name, &self.label.kind, properties)?);
         Ok(Flow::Next)
     }
 
@@ -165,6 +281,10 @@ impl CloneVm {
     }
 }
 
+fn helper(task: &Running, job: VmFilesJob) -> Result<()> {
+    in_helper(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)
+}
+
 impl Kind for CloneVm {
     const NAME: &'static str = "clone-vm";
     const STEPS: &'static [Step<Self>] = &[
@@ -185,17 +305,25 @@ impl Kind for CloneVm {
 
     fn claims(&self) -> Vec<Claim> {
         let mut claims = vec![Claim::Vm(self.name.clone())];
-        claims
-            .extend((self.snapshot.is_none() && !self.is_temporary).then(|| Claim::Vm(self.source.clone())));
-        for (_, file) in self.files.values() {
+        // Many deployments can read one template.
+        let keeps_source = self.snapshot.is_none() && !self.is_temporary && !self.is_from_template();
+        claims.extend(keeps_source.then(|| Claim::Vm(self.source.clone())));
+        for (configured, (source, file)) in &self.files {
             claims.push(staged::claim(file));
             claims.extend(self.snapshot.iter().map(|name| sets::reading(&file.volume, name)));
+            claims.extend(
+                self.is_from_template()
+                    .then(|| Claim::path(self.source_volume(configured, file), source, Access::Read)),
+            );
         }
         claims
     }
 
     fn undo(&mut self, task: &Running) -> Result<Flow> {
         self.files.values().try_for_each(|(_, file)| staged::discard(task, file))?;
+        self.deployed
+            .iter()
+            .try_for_each(|own| helper(task, VmFilesJob::RemoveDirectory(own.directory.clone().into())))?;
         self.delete_snapshot(task)
     }
 }

@@ -101,6 +101,7 @@ pub mod export_vm;
 pub mod format;
 pub mod grow;
 pub mod import_vm;
+pub mod make_template;
 pub mod move_disk;
 pub mod new_file;
 pub mod prune_snapshots;
@@ -123,6 +124,7 @@ pub const ALL: &[Entry] = &[
     entry::<format::Format>(),
     entry::<grow::Grow>(),
     entry::<import_vm::ImportVm>(),
+    entry::<make_template::MakeTemplate>(),
     entry::<move_disk::MoveDisk>(),
     entry::<new_file::NewFile>(),
     entry::<prune_snapshots::PruneSnapshots>(),

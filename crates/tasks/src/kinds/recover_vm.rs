@@ -1,29 +1,31 @@
 //! Builds a VM from a copy that has come from outside the cluster: a backup or a replica. Neither is trusted, so the files go only
 //! where the VM's own are or where none is, and they are made to refer only to each other.
 
+mod site;
+
 use super::{Kind, Step, restore_vm, staged, undo};
 use crate::backups::{self, at_length};
 use crate::edits::{self, check_stopped, has_neighbour, named_group, named_vm};
 use crate::machine::Flow;
 use crate::pursuit::Pursuit;
+use crate::sites::custody;
 use crate::snapshots::sets::{self, Part};
+use crate::snapshots::stamp;
 use crate::snapshots::store::Store;
 use crate::snapshots::undo::{UndoSnapshot, make_room};
-use crate::snapshots::vm::Policies;
-use crate::snapshots::{replicas, stamp};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
-use crate::{Backend, Result, Running, names, paths, usage, volumes};
-use csv_api_client::model::{Problem, ProblemKind, RosterVm};
-use csv_cluster::db::{Access, Claim, ClusterDb, Command, GroupPolicy, POLICY_LIST_MAX};
+use crate::{Backend, Result, Running, names, paths, templates, usage, volumes};
+use csv_api_client::model::{Problem, ProblemKind};
+use csv_cluster::db::{Access, Claim, ClusterDb, Command};
 use csv_file_helper::backup::{BackupJob, Listed, SavedFile};
 use csv_file_helper::files::{Intent, Operation, Placement, RestoreQuery, Staged, User, VmFilesJob};
-use csv_types::snapshot::{DIRECTORY, Key, Request, VmLabel};
+use csv_types::snapshot::{DIRECTORY, Key, VmLabel};
 use csv_vm::qemu::IDENTITY;
+use csv_vm::references::{Network, References};
 use csv_vm::vm_copy::{self, Renames};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
-use std::path::Path;
 
 const TRUST: &str = "If you trust everyone who could have changed the copy, repeat the command with --trust.";
 
@@ -33,7 +35,7 @@ pub enum Mode {
     /// The VM itself, with its ID, UUID and MAC addresses.
     Original,
     Copy,
-    /// A copy without network interfaces.
+    /// A copy for a test failover.
     Isolated,
 }
 
@@ -42,7 +44,7 @@ pub enum Mode {
 enum Source {
     /// `chain` has the backups that it needs.
     Backup { directory: String, listed: Box<Listed>, chain: Vec<String> },
-    /// The VM is started, and an original is taken over from the other site.
+    /// The VM is started, and an original is taken over from the other site. This is the first part of its set.
     Replica { volume: String, key: Key },
 }
 
@@ -63,9 +65,8 @@ pub struct RecoverVm {
     /// The most space that each file of a backup needs, by [`SavedFile::original`].
     #[serde(default)]
     bytes: BTreeMap<String, u64>,
-    /// A replica's VM is only created.
     #[serde(default)]
-    stays_stopped: bool,
+    site: site::Site,
 }
 
 impl RecoverVm {
@@ -116,56 +117,6 @@ impl RecoverVm {
         ))
     }
 
-    pub fn from_replica(db: &ClusterDb, (name, mode): (String, Mode), part: &Part) -> Result<RecoverVm> {
-        let (label, snapshot) = (part.label().vm.clone().unwrap_or_default(), &part.label().name);
-        let saved = |original: &String| {
-            let path = part
-                .label()
-                .paths
-                .iter()
-                .filter(|path| Path::new(original).ends_with(path))
-                .max_by_key(|path| path.len())?;
-            Some(SavedFile {
-                original: original.clone(),
-                volume: part.volume.clone(),
-                path: path.clone(),
-                ..SavedFile::default()
-            })
-        };
-        let saved = label
-            .captured()
-            .into_iter()
-            .map(saved)
-            .collect::<Option<Vec<_>>>()
-            .filter(|_| label.backing.is_some() && label.id.is_some());
-        let detail = format!("the replica {snapshot} is from an earlier release, or lacks files of its VM");
-        let saved = saved.ok_or_else(|| {
-            Problem::new(
-                ProblemKind::Conflict,
-                detail,
-                "Restore its files with `csvctl snapshot restore`, and add the VM.",
-            )
-        })?;
-        let existing = label.id.filter(|id| mode == Mode::Original && db.vm_by_id(*id).is_some());
-        if existing.is_some_and(|id| label.site_failovers <= replicas::site_failovers(db, id)) {
-            let detail = format!(
-                "{name} belongs to this cluster, and may have newer data than its replica {snapshot}"
-            );
-            return Err(Problem::new(
-                ProblemKind::Conflict,
-                detail,
-                "Start it, or remove it first to go back to the replica.",
-            ));
-        }
-        Ok(RecoverVm::new(
-            name,
-            mode,
-            Source::Replica { volume: part.volume.clone(), key: part.key() },
-            label,
-            saved,
-        ))
-    }
-
     fn new(name: String, mode: Mode, source: Source, label: VmLabel, saved: Vec<SavedFile>) -> RecoverVm {
         let label =
             if mode == Mode::Original { label } else { VmLabel { id: None, policies: None, ..label } };
@@ -179,24 +130,8 @@ impl RecoverVm {
             renames: Renames::new(),
             undo: None,
             bytes: BTreeMap::new(),
-            stays_stopped: false,
+            site: site::Site::default(),
         }
-    }
-
-    /// Gives a new original the start policies that its site has reported.
-    #[must_use]
-    pub fn as_reported(mut self, vm: Option<&RosterVm>, stays_stopped: bool) -> RecoverVm {
-        if let (Some(vm), Mode::Original) = (vm, self.mode) {
-            let group = GroupPolicy {
-                priority: vm.priority,
-                start_after: vm.start_after.iter().take(POLICY_LIST_MAX).cloned().collect(),
-                start_after_delay_ms: vm.start_after_delay_ms.unwrap_or(0),
-                start_after_agent_ms: vm.start_after_agent_ms.unwrap_or(0),
-                ..GroupPolicy::default()
-            };
-            self.label.policies = Some(json!(Policies { group, ..Policies::default() }));
-        }
-        RecoverVm { stays_stopped, ..self }
     }
 
     /// Checks what needs no file. Without `is_trusted`, a privileged property must be one that the VM has already.
@@ -245,8 +180,13 @@ impl RecoverVm {
         };
         let mut properties = convert(&label.kind, &label.properties, &self.renames);
         vm_copy::without_history(&mut properties);
-        if self.mode == Mode::Isolated {
-            vm_copy::without_network(&mut properties);
+        if label.kind == names::MACHINE {
+            let macs = csv_vm::qemu::mac_addresses(
+                &label.cluster.unwrap_or(db.id).to_string(),
+                &label.name,
+                &label.properties,
+            );
+            self.network().apply(&mut properties, &macs);
         }
         if self.mode == Mode::Original && label.kind == names::MACHINE {
             let mut identity = label.properties.get(IDENTITY).unwrap_or(&label.name).clone();
@@ -282,14 +222,15 @@ impl RecoverVm {
                 })?;
                 own.damage.as_ref().map_or(Ok(Flow::Next), |_| Err(damaged(own)))
             }
-            Source::Replica { volume, key } => {
-                let snapshot = Store { node: task, volume }.finish(key, &drop)?;
-                Part { volume: volume.clone(), snapshot }.check_whole(task)?;
-                for file in &mut self.saved {
-                    file.directories = staged::directories(
-                        task,
-                        (volume, &format!("{DIRECTORY}/{}/{}", key.name, file.path)),
-                    )?;
+            Source::Replica { .. } => {
+                for (volume, key) in self.parts() {
+                    let snapshot = Store { node: task, volume: &volume }.finish(&key, &drop)?;
+                    Part { volume, snapshot }.check_whole(task)?;
+                }
+                for at in 0..self.saved.len() {
+                    let (file, key) = (&self.saved[at], self.key_of(&self.saved[at]));
+                    let copy = format!("{DIRECTORY}/{}/{}", key.map_or("", |key| &key.name), file.path);
+                    self.saved[at].directories = staged::directories(task, (&file.volume, &copy))?;
                 }
                 Ok(Flow::Next)
             }
@@ -356,7 +297,9 @@ impl RecoverVm {
                 placed.push(placement);
             }
         }
-        self.map_read_only_disks(task, &db);
+        if self.label.kind == names::MACHINE {
+            self.map_references(task, &db, &References::of_properties(&self.label.properties));
+        }
         self.undo = survey.plan(
             task,
             (&db, &self.name),
@@ -364,26 +307,6 @@ impl RecoverVm {
             self.files.values().map(|file| &file.volume),
         )?;
         edits::rehearse(&db, &self.definition(&db)?).map(|()| Flow::Next)
-    }
-
-    /// A copy has no read-only disks, such as ISO images. One whose volume does not exist here gets the same path on the VM's volume,
-    /// or on the one where the VM has it already, as in a failback.
-    fn map_read_only_disks(&mut self, task: &Running, db: &ClusterDb) {
-        let Some(volume) = self.files.values().next().map(|file| &file.volume) else { return };
-        let own = db.resources.get(&self.name).map(|vm| vm_copy::read_only_disks(&vm.kind, &vm.properties));
-        for path in vm_copy::read_only_disks(&self.label.kind, &self.label.properties) {
-            let Ok(mut below) = path.strip_prefix(&task.node().config().mount_dir).map(Path::iter) else {
-                continue;
-            };
-            if below.next().is_some_and(|name| db.find_directory(&name.to_string_lossy()).is_none()) {
-                let known = own.iter().flatten().find(|own| own.ends_with(below.as_path())).cloned();
-                let mapped = known
-                    .unwrap_or_else(|| paths::absolute(task, volume, &below.as_path().to_string_lossy()));
-                let [path, mapped] = [&path, &mapped].map(|path| path.display().to_string());
-                task.note(Some(format!("the volume of {path} does not exist here, so the VM uses {mapped}")));
-                self.renames.entry(path).or_insert(mapped);
-            }
-        }
     }
 
     /// Plans the new file for `original`, and creates its directories.
@@ -446,7 +369,8 @@ impl RecoverVm {
                     at_length::<()>(task, &format!("restoring {}", file.path), job)
                         .map_err(|problem| staged::explain(file, problem))?;
                 }
-                Source::Replica { volume, key } => {
+                Source::Replica { key, .. } => {
+                    let (volume, key) = (&saved.volume, self.key_of(saved).unwrap_or(key));
                     if !(Store { node: task, volume }).files(key)?.contains_key(&saved.path) {
                         return Err(Problem::conflict(format!(
                             "the replica {} has no regular file {:?}",
@@ -463,22 +387,33 @@ impl RecoverVm {
             let is_backing = self.label.backing_files().any(|backing| *backing == saved.original);
             staged::adopt(task, file, saved.directories.clone(), self.label.id, is_backing)?;
         }
+        let copies = |originals: Vec<&String>| {
+            Vec::from_iter(originals.iter().map(|of| staged::temporary_path(task, &self.files[*of])))
+        };
+        let (all, disks) = (copies(self.files.keys().collect()), copies(templates::disks(&self.label)));
+        templates::protect(task, all, false)?;
         self.connect(task)?;
+        if self.mode == Mode::Original && templates::is_template(&self.label) {
+            templates::protect(task, disks, true)?;
+        }
         self.files.values_mut().try_for_each(|file| staged::seal(task, file))?;
         self.check_users(task).map(|()| Flow::Next)
     }
 
     fn keep(&mut self, task: &Running) -> Result<Flow> {
         self.undo.iter().try_for_each(|own| undo::keep(task, own, Some(&self.name), None))?;
-        if let (Source::Replica { volume, key }, Mode::Original) = (&self.source, self.mode) {
-            // The way back begins with it.
-            Store { node: task, volume }.ask(Request::Hold { key: key.clone(), is_held: true })?;
-        }
+        self.hold_replicas(task)?;
         Ok(Flow::Next)
     }
 
     /// Makes the headers of the images and the definition name the new files.
-    fn connect(&self, task: &Running) -> Result<()> {
+    fn connect(&mut self, task: &Running) -> Result<()> {
+        let definition = self.label.properties.get("definition").filter(|_| self.label.kind == names::DOMAIN);
+        if let Some(original) = definition.and_then(|configured| self.label.files.get(configured)) {
+            let found =
+                helper(task, VmFilesJob::References(staged::temporary_path(task, &self.files[original])))?;
+            self.map_references(task, &*task.node().db()?, &found);
+        }
         let VmLabel { kind, properties, files, backing, .. } = &self.label;
         let restored = vm_copy::restored_properties(kind, properties, &self.renames);
         for (configured, original) in files {
@@ -511,7 +446,7 @@ impl RecoverVm {
                         name,
                         renames,
                         is_clone: self.mode != Mode::Original,
-                        is_isolated: self.mode == Mode::Isolated,
+                        network: self.network(),
                     },
                 )?;
             }
@@ -527,15 +462,14 @@ impl RecoverVm {
             Source::Backup { listed, .. } => (&listed.name, false),
             Source::Replica { key, .. } => (&key.name, true),
         };
-        if let Some(id) = self.label.id {
-            let count = self
-                .label
-                .site_failovers
-                .max(replicas::site_failovers(&db, id))
-                .unwrap_or(0)
-                .saturating_add(is_failover.into());
-            task.commit_with((count > 0).then(|| replicas::set_site_failovers(id, count)));
-        }
+        task.commit_with(self.label.id.and_then(|id| match is_failover {
+            true => Some(custody::taking_over(&db, id, self.label.site_failovers)),
+            false => {
+                let count = self.label.site_failovers.max(custody::site_failovers(&db, id));
+                count.map(|count| custody::set_site_failovers(id, count))
+            }
+        }));
+        task.commit_with(self.site_records(task, &db));
         let vm = db.resources.get(&self.name).map(|vm| vm.name.as_str());
         let command = self.undo.as_ref().map(|own| undo::announce(task, own, vm));
         task.set_result(json!({ "name": self.name, "from": from, "undo": command }));
@@ -547,7 +481,12 @@ impl RecoverVm {
         // Ends the reservation, so that the VM can start.
         self.files.clear();
         task.note(is_failover.then(|| format!("its disks are from the replica {from}")));
-        Ok(if is_failover && !self.stays_stopped { Flow::Next } else { Flow::Done })
+        Ok(if is_failover && self.starts() { Flow::Next } else { Flow::Done })
+    }
+
+    fn network(&self) -> Network {
+        let default = if self.mode == Mode::Isolated { Network::Removed } else { Network::default() };
+        self.site.network.clone().unwrap_or(default)
     }
 
     fn start(&mut self, task: &Running) -> Result<Flow> {
@@ -613,7 +552,9 @@ impl Kind for RecoverVm {
     fn claims(&self) -> Vec<Claim> {
         let mut claims = vec![Claim::Vm(self.name.clone())];
         match &self.source {
-            Source::Replica { volume, key } => claims.push(sets::reading(volume, &key.name)),
+            Source::Replica { .. } => {
+                claims.extend(self.parts().iter().map(|(volume, key)| sets::reading(volume, &key.name)))
+            }
             Source::Backup { listed, chain, .. } => {
                 claims.extend(backups::claims(&listed.shelf, chain, Access::Read))
             }

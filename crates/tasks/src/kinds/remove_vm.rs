@@ -3,6 +3,7 @@
 use super::{Kind, Step};
 use crate::edits::{self, named_vm};
 use crate::machine::Flow;
+use crate::sites::records::{TestVm, VmRecord};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Result, Running, paths, usage};
 use csv_cluster::db::{Access, Claim, ClusterDb};
@@ -16,19 +17,24 @@ pub struct RemoveVm {
     id: uuid::Uuid,
     files: Vec<OwnFile>,
     paths: Vec<Claim>,
+    /// The copies of backing files that a test failover has made for it.
+    #[serde(default)]
+    more: Vec<std::path::PathBuf>,
 }
 
 impl RemoveVm {
     pub fn new(db: &ClusterDb, name: &str) -> Result<RemoveVm> {
         let vm = named_vm(db, name)?;
         edits::removal(db, vm)?;
-        Ok(RemoveVm { name: name.to_owned(), id: db.vm_id(vm), files: Vec::new(), paths: Vec::new() })
+        let more = TestVm::of(db, db.vm_id(vm)).unwrap_or_default().backing_files;
+        Ok(RemoveVm { name: name.to_owned(), id: db.vm_id(vm), files: Vec::new(), paths: Vec::new(), more })
     }
 
     fn plan(&mut self, task: &Running) -> Result<Flow> {
         let db = task.node().fresh_db()?;
         let job = VmFilesJob::Own {
             vm: named_vm(&db, &self.name)?.clone(),
+            more: self.more.clone(),
             mark: self.id,
             volumes: paths::readable(&db),
         };

@@ -3,26 +3,26 @@
 use super::take_snapshot::snapshots_of;
 use super::{Kind, Step};
 use crate::machine::Flow;
-use crate::snapshots::diff::Diff;
-use crate::snapshots::replicas;
 use crate::snapshots::schedule::{Plan, PlanRef, Replica};
 use crate::snapshots::sets::{self, Inventory, Part};
 use crate::snapshots::store::Store;
-use crate::worker::{COPY_LIMIT_S, SHORT_LIMIT_S, follow_helper, in_helper};
+use crate::snapshots::{replicas, transfer};
 use crate::{Backend, Result, Running};
 use csv_api_client::model::{Problem, Role};
 use csv_cluster::db::Claim;
-use csv_file_helper::files::Operation;
-use csv_file_helper::replication::{LinkJob, Status, Transfer};
+use csv_file_helper::replication::Status;
 use csv_types::snapshot::Key;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use uuid::Uuid;
 
 pub(crate) const WORK: &str = "replication";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Replicate {
     plan: PlanRef,
-    /// The snapshot that has arrived, and its volume.
+    /// The snapshot that has arrived, and its first volume.
     sent: Option<(String, Key)>,
 }
 
@@ -56,23 +56,34 @@ impl Replicate {
         if !plan.needs_replication() {
             return Ok(());
         }
-        let (parts, link) = (snapshots_of(task, &*task.db()?, plan)?, replicas::link(task, &replica.target)?);
-        let status: Status =
-            in_helper(task, "", Operation::Replication(Box::new(LinkJob::Status(link))), SHORT_LIMIT_S)
-                .map_err(|problem| Problem {
-                    detail: problem.detail.replace("the volume did not", "the destination did not"),
-                    ..problem
-                })?;
-        let is_resumable = |part: &&Part| {
+        let (own, mut statuses) = (snapshots_of(task, &*task.db()?, plan)?, Statuses::default());
+        let mut resumed = set_of(&own, replica.sending);
+        // It is only worth continuing if some of it has arrived.
+        if !statuses.of_set(task, plan, &resumed)?.iter().zip(&resumed).any(|((_, status), part)| {
             let view = part.view(task, Role::Read);
-            Some(part.label().id) == replica.sending && (status.has(&view) || status.has_begun(&view))
-        };
-        let part = parts.iter().find(is_resumable).map_or_else(|| newest_to_send(plan, &parts), Ok)?;
-        replica.sending = Some(part.label().id);
+            status.has(&view) || status.has_begun(&view)
+        }) {
+            resumed.clear();
+        }
+        let set = if resumed.is_empty() { newest_to_send(plan, &own)? } else { resumed };
+        sets::check_complete(&set)?;
+        let (destinations, label) = (statuses.of_set(task, plan, &set)?, set[0].label());
+        replica.sending = Some(label.id);
         plan.recording(task, &plan.keys[1], replica).map(|command| task.node().order(command)).transpose()?;
-        transfer(task, plan, (part, &parts), status)?;
-        (replica.base, replica.sending) = (Some((part.label().id, part.label().created_unix_ms)), None);
-        self.sent = Some((part.volume.clone(), part.key()));
+        for (part, (to, status)) in set.iter().zip(destinations) {
+            let bases = bases(task, plan, (part, &own), &status)?;
+            let keep = Some(plan.definition.spec.replica_retention());
+            transfer::push(task, (part, bases), (replicas::link(task, &to)?, status), keep)?;
+        }
+        (replica.base, replica.sending) = (Some((label.id, label.created_unix_ms)), None);
+        self.sent = Some((set[0].volume.clone(), set[0].key()));
+        let cleaned =
+            plan.definition.vm_id.map_or(Ok(()), |vm| crate::sites::take_back::delete_replicas(task, vm));
+        task.note(
+            cleaned
+                .err()
+                .map(|problem| format!("the replicas of its failback were not deleted: {}", problem.detail)),
+        );
         Ok(())
     }
 
@@ -84,64 +95,71 @@ impl Replicate {
         else {
             return Ok(());
         };
-        let part =
-            Part { volume: volume.clone(), snapshot: Store { node: task, volume }.finish(key, &drop)? };
-        let _alerted = replicas::verify(task, &part, &replica.target, Some(mibps))?;
+        let first = Store { node: task, volume }.finish(key, &drop)?;
+        for volume in &first.label.volumes {
+            task.claim([sets::reading(volume, &key.name)])?;
+            let part =
+                Part { volume: volume.clone(), snapshot: Store { node: task, volume }.finish(key, &drop)? };
+            let _alerted = replicas::verify(task, &part, &destination(plan, &part), Some(mibps))?;
+        }
         replica.verified_unix_ms = Some(now_unix_ms);
         Ok(())
     }
 }
 
-fn newest_to_send<'a>(plan: &Plan, parts: &'a [Part]) -> Result<&'a Part> {
-    let part = plan.latest(parts).or(parts.last());
-    let part = part.filter(|part| plan.replica.base.is_none_or(|(id, _)| id != part.label().id));
-    match part.ok_or_else(|| Problem::conflict("its newest snapshot is deleted or unavailable"))? {
-        part if part.label().volumes.len() > 1 => {
-            Err(Problem::conflict("a snapshot of several volumes cannot be replicated"))
-        }
-        part => Ok(part),
+fn destination(plan: &Plan, part: &Part) -> String {
+    plan.definition.spec.destination(&part.volume).unwrap_or_default()
+}
+
+/// What each destination has. It is queried once.
+#[derive(Default)]
+struct Statuses(BTreeMap<String, Status>);
+
+impl Statuses {
+    /// The destination of each part, with its status.
+    fn of_set(&mut self, task: &Running, plan: &Plan, set: &[Part]) -> Result<Vec<(String, Status)>> {
+        let mut of_part = |part: &Part| {
+            let to = destination(plan, part);
+            if to == part.volume && set.len() > 1 {
+                return Err(Problem::conflict(format!(
+                    "{to} holds some of the originals; map it to another volume"
+                )));
+            }
+            let status = match self.0.entry(to.clone()) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert(transfer::status(task, replicas::link(task, &to)?)?),
+            };
+            Ok((to, status.clone()))
+        };
+        set.iter().map(&mut of_part).collect()
     }
 }
 
-/// `own` are the plan's snapshots.
-fn transfer(task: &Running, plan: &Plan, (part, own): (&Part, &[Part]), status: Status) -> Result<()> {
-    let (snapshot, volume) = (part.view(task, Role::Administer), &part.volume);
-    if status.has(&snapshot) {
-        return Ok(());
+/// The parts of the snapshot with this ID.
+fn set_of(parts: &[Part], id: Option<Uuid>) -> Vec<Part> {
+    parts.iter().filter(|part| Some(part.label().id) == id).cloned().collect()
+}
+
+fn newest_to_send(plan: &Plan, parts: &[Part]) -> Result<Vec<Part>> {
+    let newest = plan.latest(parts).or(parts.last()).map(Part::label);
+    match newest.filter(|label| plan.replica.base.is_none_or(|(id, _)| id != label.id)) {
+        None => Err(Problem::conflict("its newest snapshot is deleted or unavailable")),
+        Some(label) if label.volumes.len() > 1 && label.vm.is_none() => {
+            Err(Problem::conflict("a snapshot of paths on several volumes cannot be replicated"))
+        }
+        Some(label) => Ok(set_of(parts, Some(label.id))),
     }
-    let views = |parts: &[Part]| {
-        Vec::from_iter(
-            parts.iter().filter(|other| other.volume == *volume).map(|other| other.view(task, Role::Read)),
-        )
-    };
-    let mut neighbours = views(own);
+}
+
+/// The snapshots that a transfer can build on. `own` are the plan's.
+fn bases(task: &Running, plan: &Plan, (part, own): (&Part, &[Part]), status: &Status) -> Result<Vec<Part>> {
+    let mut bases = Vec::from_iter(own.iter().filter(|other| other.volume == part.volume).cloned());
     // After a failback, the newest snapshot that both sides have is not the schedule's. A volume may have thousands of other VMs.
-    let has_base = neighbours.iter().any(|other| status.has(other));
-    let prefix = plan
-        .definition
-        .spec
-        .vm
-        .as_deref()
-        .filter(|_| has_base)
-        .map(crate::snapshots::vm::prefix)
-        .unwrap_or_default();
-    neighbours.extend(views(&Inventory::read(task, &*task.db()?, Some(volume), &prefix, false).parts));
-    neighbours.sort_by_key(|other| other.origin.created_unix_ms);
-    let (token, base) = status.start(&snapshot, &neighbours);
-    let old = base
-        .map(|base| Key { name: base.origin.name.clone(), id: base.origin.id.parse().unwrap_or_default() });
-    task.claim(old.iter().chain([&part.key()]).map(|key| sets::reading(volume, &key.name)))?;
-    let (diff, mut files, mut cursor) =
-        (Diff { store: Store { node: task, volume }, old, new: part.key() }, Vec::new(), None);
-    while let Some(next) = diff.page(cursor.as_deref())?.append_to(&mut files) {
-        cursor = Some(next);
-    }
-    let (link, keep) =
-        (replicas::link(task, &plan.replica.target)?, plan.definition.spec.replica_retention());
-    let job = LinkJob::Push { link, transfer: Transfer { snapshot, token, diff: files }, status, keep };
-    let show = |_: &str, percent| task.show(format!("sending {}", part.label().name), percent);
-    show("", None);
-    follow_helper(task, "", Operation::Replication(Box::new(job)), COPY_LIMIT_S, &show)
+    let has_base = bases.iter().any(|other| status.has(&other.view(task, Role::Read)));
+    let vm = plan.definition.spec.vm.as_deref().filter(|_| has_base);
+    let prefix = vm.map(crate::snapshots::vm::prefix).unwrap_or_default();
+    bases.extend(Inventory::read(task, &*task.db()?, Some(&part.volume), &prefix, false).parts);
+    Ok(bases)
 }
 
 impl Kind for Replicate {

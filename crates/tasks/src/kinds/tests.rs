@@ -9,26 +9,27 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// For each kind in the order of [`ALL`], which kinds cannot run beside it (`x`) when all concern the VM `web` and its disk.
-const EXCLUSIONS: [(&str, &str); 19] = [
-    ("back-up-vm", "x.................."),
-    ("clone-vm", ".x................."),
-    ("evacuate", "..x................"),
-    ("export-vm", "...x..xx..xxxx.xx.."),
-    ("format", "....x.............."),
-    ("grow", ".....x............."),
-    ("import-vm", "...x..xx..xxxx.xx.."),
-    ("move-disk", "...x..xxx.xxxx.xx.."),
-    ("new-file", ".......xx..xx..xx.."),
-    ("prune-snapshots", ".........x........."),
-    ("reboot", "...x..xx..xxxx.xx.."),
-    ("recover-vm", "...x..xxx.xxxx.xx.."),
-    ("remove-vm", "...x..xxx.xxxx.xx.."),
-    ("rename-vm", "...x..xx..xxxx.xx.."),
-    ("replicate", "..............x...."),
-    ("restore-files", "...x..xxx.xxxx.xx.."),
-    ("restore-vm", "...x..xxx.xxxx.xx.."),
-    ("rolling-update", ".................x."),
-    ("take-snapshot", "..................x"),
+const EXCLUSIONS: [(&str, &str); 20] = [
+    ("back-up-vm", "x..................."),
+    ("clone-vm", ".x.................."),
+    ("evacuate", "..x................."),
+    ("export-vm", "...x..xxx..xxxx.xx.."),
+    ("format", "....x..............."),
+    ("grow", ".....x.............."),
+    ("import-vm", "...x..xxx..xxxx.xx.."),
+    ("make-template", "...x..xxxx.xxxx.xx.."),
+    ("move-disk", "...x..xxxx.xxxx.xx.."),
+    ("new-file", ".......xxx..xx..xx.."),
+    ("prune-snapshots", "..........x........."),
+    ("reboot", "...x..xxx..xxxx.xx.."),
+    ("recover-vm", "...x..xxxx.xxxx.xx.."),
+    ("remove-vm", "...x..xxxx.xxxx.xx.."),
+    ("rename-vm", "...x..xxx..xxxx.xx.."),
+    ("replicate", "...............x...."),
+    ("restore-files", "...x..xxxx.xxxx.xx.."),
+    ("restore-vm", "...x..xxxx.xxxx.xx.."),
+    ("rolling-update", "..................x."),
+    ("take-snapshot", "...................x"),
 ];
 
 /// Each kind with all of its claims. The states are stored formats: later releases must read them.
@@ -66,6 +67,10 @@ fn samples(node: &Node) -> Vec<Operation> {
         ),
         of::<grow::Grow>(node, json!({ "volume": "A", "agreed": [{ "lun_bytes": 2, "room_bytes": 1 }, 3] })),
         of::<import_vm::ImportVm>(node, json!({ "name": "web", "group": null })),
+        of::<make_template::MakeTemplate>(
+            node,
+            json!({ "name": "web", "is_on": true, "files": [["A", "web.img"]] }),
+        ),
         of::<move_disk::MoveDisk>(
             node,
             json!({ "vm": "web", "disk": "disk", "to": "B", "target": "/B/web.img", "mibps": 0,

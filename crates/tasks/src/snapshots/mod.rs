@@ -3,16 +3,14 @@
 mod alerts;
 pub mod diff;
 mod due;
-pub mod failover_plan;
 mod freeze;
 #[cfg(test)]
 mod limit_tests;
 pub(crate) mod relief;
+pub mod replica_set;
 pub mod replicas;
 #[cfg(test)]
 mod retention_model;
-pub mod roster;
-mod roster_sender;
 pub mod schedule;
 #[cfg(test)]
 mod schedule_tests;
@@ -21,6 +19,7 @@ pub mod sets;
 pub mod store;
 #[cfg(test)]
 pub(crate) mod testbed;
+pub(crate) mod transfer;
 pub mod undo;
 pub mod vm;
 

@@ -1,13 +1,15 @@
 //! Received snapshots: which are admitted and kept, and what a comparison with their sources has found (decision 074).
 
+use super::replica_set::{ReplicaSet, is_one_of_several, set_of};
 use super::schedule::load;
 use super::sets::{self, Inventory, Part};
 use super::store::Filter;
+use crate::sites::custody::site_failovers;
 use crate::worker::{COPY_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, Retention, Role, SnapshotOrigin};
-use csv_cluster::db::{ClusterDb, Command};
+use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL, Refused};
 use csv_file_helper::files::Operation;
 use csv_file_helper::replication::{Comparison, Link, LinkJob};
 use csv_types::snapshot::{Label, VmLabel, check_name};
@@ -15,20 +17,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// With a VM's ID: how often it had failed over when this cluster took it over.
-const SITE_KEY: &str = "vm-site.";
 /// The IDs of the replicas that were last restored, oldest first.
 const RESTORED_KEY: &str = "restored-replicas";
 const RESTORED_MAX: usize = 1024;
 const DIFFERENCE_KEY: &str = "replica-difference.";
-
-pub(crate) fn site_failovers(db: &ClusterDb, vm: Uuid) -> Option<u32> {
-    load(db, &format!("{SITE_KEY}{vm}"))
-}
-
-pub(crate) fn set_site_failovers(vm: Uuid, count: u32) -> Command {
-    Command::Property { key: format!("{SITE_KEY}{vm}"), value: Some(count.to_string()) }
-}
 
 /// The label for a stream. Refuses one from a site that has lost the VM to this cluster.
 pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
@@ -48,6 +40,7 @@ pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
         cluster: uuid(vm.cluster),
         site_failovers: vm.site_failovers,
         policies: None,
+        part: vm.part,
     });
     if let Some(vm) = vm.as_ref().filter(|vm| vm.id.and_then(|id| site_failovers(db, id)) > vm.site_failovers)
     {
@@ -61,7 +54,7 @@ pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
             "Stop the VM at the sending site, and fail back before you replicate from there again.",
         ));
     }
-    Ok(Label {
+    let label = Label {
         id,
         name,
         created_unix_ms,
@@ -72,17 +65,30 @@ pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
         owner,
         is_partial: partial,
         ..Label::default()
-    })
+    };
+    // A coordinator of an earlier release would not record which replicas belong together.
+    if is_one_of_several(&label) && db.feature_level < FLEET_LEVEL {
+        return Err(crate::refusal(Refused::FeatureLevel { needed: FLEET_LEVEL, level: db.feature_level }));
+    }
+    Ok(label)
 }
 
-/// The received snapshots of a volume, in the order of their arrival.
-pub fn received(node: &dyn Backend, db: &ClusterDb, volume: &str) -> Result<Vec<Part>> {
-    let filter = Filter { with_check: true, ..Filter::default() };
-    let mut inventory = Inventory::query(node, db, |name| name == volume, filter, &[volume.to_owned()]);
-    inventory.check_listed(&[volume.to_owned()])?;
-    inventory.parts.retain(|part| part.label().is_received);
-    inventory.parts.sort_by_key(|part| part.label().arrival);
-    Ok(inventory.parts)
+/// The received snapshots of a volume, in the order of their arrival. Those of the VM in `of` that are on other volumes come first,
+/// if they may belong to the same sets.
+pub fn received(node: &dyn Backend, db: &ClusterDb, volume: &str, of: &Label) -> Result<Vec<Part>> {
+    let list = |is_selected: &dyn Fn(&str) -> bool, prefix| {
+        let filter = Filter { prefix, with_check: true, ..Filter::default() };
+        let mut inventory = Inventory::query(node, db, is_selected, filter, &[volume.to_owned()]);
+        inventory.parts.retain(|part| part.label().is_received);
+        inventory.check_listed(&[volume.to_owned()]).map(|()| inventory.parts)
+    };
+    let mut parts = list(&|name| name == volume, "")?;
+    let series = parts.iter().map(Part::label).filter(|label| is_same_series(label, of));
+    if series.chain([of]).any(is_one_of_several) {
+        parts.extend(list(&|name| name != volume, "")?);
+    }
+    parts.sort_by_key(|part| (part.volume == volume, part.label().arrival));
+    Ok(parts)
 }
 
 /// Schedules of different clusters may have one name. A replica from an earlier release has no owner, and only a VM's shows its cluster.
@@ -103,15 +109,14 @@ fn is_same_series(a: &Label, b: &Label) -> bool {
 }
 
 /// The one with the latest date that is not in the future.
-pub fn latest_by_date(parts: &[Part], now_unix_ms: u64) -> Option<&Part> {
-    parts
-        .iter()
-        .filter(|part| part.label().created_unix_ms <= now_unix_ms)
-        .max_by_key(|part| part.label().created_unix_ms)
+pub fn latest_by_date(sets: &[ReplicaSet], now_unix_ms: u64) -> Option<&ReplicaSet> {
+    sets.iter()
+        .filter(|set| set.label().created_unix_ms <= now_unix_ms)
+        .max_by_key(|set| set.label().created_unix_ms)
 }
 
-/// Those of [`received`] in the series of `label` that `rules` do not keep. The order of arrival decides, since the source's clock may
-/// be wrong. The latest by date stays as well, in case an older one was sent after it.
+/// Those of [`received`] in the series of `label` that `rules` do not keep. The latest by date stays as well, in case an older one
+/// was sent after it. An incomplete set counts for nothing, and stays until a later one is complete.
 pub fn expired(
     db: &ClusterDb,
     mut parts: Vec<Part>,
@@ -121,12 +126,16 @@ pub fn expired(
 ) -> Result<Vec<Part>> {
     let restored: Vec<Uuid> = load(db, RESTORED_KEY).unwrap_or_default();
     parts.retain(|part| is_same_series(part.label(), label) && !restored.contains(&part.label().id));
-    let (expired, latest) =
-        (sets::expired(&parts, rules)?, latest_by_date(&parts, now_unix_ms).map(|part| part.label().id));
-    parts.retain(|part| {
-        expired.contains(&part.label().id) && ![Some(label.id), latest].contains(&Some(part.label().id))
-    });
-    Ok(parts)
+    let mut all = ReplicaSet::all(parts);
+    all.truncate(all.iter().rposition(ReplicaSet::is_complete).map_or(0, |last| last + 1));
+    let complete = Vec::from_iter(all.iter().filter(|set| set.is_complete()).cloned());
+    let expired = sets::expired(&Vec::from_iter(complete.iter().map(ReplicaSet::summary)), rules)?;
+    let needed = [Some(set_of(label)), latest_by_date(&complete, now_unix_ms).map(|set| set_of(set.label()))];
+    let is_expired = |set: &ReplicaSet| {
+        if set.is_complete() { expired.contains(&set.label().id) } else { !set.summary().snapshot.is_held }
+    };
+    all.retain(|set| is_expired(set) && !needed.contains(&Some(set_of(set.label()))));
+    Ok(all.into_iter().flat_map(|set| set.parts).collect())
 }
 
 /// Exempts a replica from retention, because the way back to its source begins with it.
@@ -173,9 +182,10 @@ pub fn verify(task: &Running, part: &Part, to: &str, mibps: Option<u32>) -> Resu
     let Comparison { is_present: present, differing } =
         in_helper(node, "", Operation::Replication(Box::new(job)), COPY_LIMIT_S)?;
     let subject = schedule.as_ref().unwrap_or(name).clone();
+    let of_volume = if part.label().volumes.len() > 1 { format!("/{}", part.volume) } else { String::new() };
     let key = format!(
         "{DIFFERENCE_KEY}{}",
-        node.db()?.adopted_id(&format!("{subject}/{:?}/{to}", vm.as_ref().and_then(|vm| vm.id)))
+        node.db()?.adopted_id(&format!("{subject}/{:?}/{to}{of_volume}", vm.as_ref().and_then(|vm| vm.id)))
     );
     if differing.is_empty() {
         let is_settled = |known: &Difference| {
@@ -214,6 +224,7 @@ mod tests {
                 let label = &mut part.snapshot.label;
                 (label.created_unix_ms, label.schedule, label.paths) =
                     (*date, Some("h".into()), vec!["d".into()]);
+                label.arrival = id.try_into().ok();
                 part
             }));
             let last = parts.last().unwrap().label().clone();
@@ -225,6 +236,20 @@ mod tests {
     }
 
     #[test]
+    fn the_last_complete_set_stays_until_the_next_is_complete() {
+        let expired = |halves: &[(u128, &str)]| {
+            let parts = Vec::from_iter(
+                halves.iter().map(|(set, from)| super::super::replica_set::tests::half(*set, from, "R")),
+            );
+            let last = parts.last().unwrap().label().clone();
+            let found = super::expired(&Bed::nodes(1).db, parts, &last, &Retention::newest(1), 100).unwrap();
+            Vec::from_iter(found.iter().map(|part| part.label().id.as_u128()))
+        };
+        assert!(expired(&[(1, "A"), (1, "B"), (2, "A"), (3, "A")]).is_empty());
+        assert_eq!(expired(&[(1, "A"), (1, "B"), (2, "A"), (3, "A"), (3, "B")]), [2, 3, 4]);
+    }
+
+    #[test]
     fn a_site_that_has_lost_a_vm_is_refused_until_it_has_it_back() {
         let (mut bed, id) = (Bed::nodes(1), Uuid::from_u128(1));
         let origin = |site_failovers| {
@@ -232,7 +257,7 @@ mod tests {
             SnapshotOrigin { id: id.to_string(), name: "s".into(), vm, ..SnapshotOrigin::default() }
         };
         assert!(admit(&bed.db, origin(None)).is_ok());
-        bed.ok(set_site_failovers(id, 2));
+        bed.ok(crate::sites::custody::set_site_failovers(id, 2));
         assert_eq!(
             [None, Some(1), Some(2), Some(3)].map(|count| admit(&bed.db, origin(count)).is_ok()),
             [false, false, true, true]

@@ -2,6 +2,7 @@
 
 use super::sets::{self, Part};
 use crate::backups::{self, BackupState};
+use crate::sites::records::{TestVm, VmRecord};
 use crate::{Backend, Result, names, paths, retention};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, Retention, Schedule, ScheduleSpec};
@@ -231,7 +232,8 @@ impl Plan {
         );
         let member = |vm: &Resource| {
             let id = Some(db.vm_id(vm)).filter(|id| {
-                only.is_none_or(|only| only == *id) && (listed.is_empty() || listed.contains(id))
+                only.is_none_or(|only| only == *id)
+                    && if listed.is_empty() { TestVm::of(db, *id).is_none() } else { listed.contains(id) }
             })?;
             let spec = ScheduleSpec { vm: Some(vm.name.clone()), ..spec.clone() };
             // The names of properties are too short for a schedule's name and an ID.

@@ -2,7 +2,6 @@
 //! for everything else. All progress is in the database, so another node continues from there.
 
 use super::due::{Situation, Work};
-use super::roster_sender::RosterSender;
 use super::schedule::{self, Plan};
 use super::undo;
 use crate::kinds::back_up_vm::BackUpVm;
@@ -10,6 +9,7 @@ use crate::kinds::prune_snapshots::PruneSnapshots;
 use crate::kinds::replicate::Replicate;
 use crate::kinds::take_snapshot::TakeSnapshot;
 use crate::runner::{self, Requester};
+use crate::sites::custody;
 use crate::{Backend, Result};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::Role;
@@ -37,7 +37,6 @@ struct Scheduler<'a> {
 pub fn run(node: &Arc<dyn Backend>, full_volumes: impl Fn() -> Vec<(String, u64)>) -> ! {
     let mut scheduler = Scheduler { node, attempts: BTreeMap::new(), prunings: BTreeMap::new() };
     let (mut has_queue, mut pruned_at) = (false, Instant::now());
-    let mut rosters = RosterSender::default();
     loop {
         let (began, tasks) = (Instant::now(), scheduler.tasks());
         // A queue moves on as soon as a task has ended.
@@ -49,7 +48,6 @@ pub fn run(node: &Arc<dyn Backend>, full_volumes: impl Fn() -> Vec<(String, u64)
         has_queue = scheduler.begin_due(leads).unwrap_or(false);
         if leads && pruned_at.elapsed() >= POLL {
             let _retried = scheduler.begin_prunings(&full_volumes());
-            node.db().into_iter().for_each(|db| rosters.poll(node, &db));
             pruned_at = Instant::now();
         }
     }
@@ -88,7 +86,7 @@ impl Scheduler<'_> {
         self.attempts.retain(|_, (_, at)| at.elapsed() < 100 * RETRY);
         let last = |plan: &Plan, work| self.attempts.get(&(plan.id().to_owned(), work));
         // Work that keeps failing goes to the back.
-        let mut in_turn = Vec::from_iter(&plans);
+        let mut in_turn = Vec::from_iter(plans.iter().filter(|plan| !custody::is_plan_suspended(&db, plan)));
         in_turn.sort_by_cached_key(|plan| {
             [Work::Backup, Work::Replication, Work::Snapshot].map(|work| last(plan, work).map(|(_, at)| *at))
         });
@@ -103,6 +101,7 @@ impl Scheduler<'_> {
         };
         let due = situation.due(&in_turn, |work, plan, now| {
             last(plan, work).is_some_and(|(then, at)| *then == now && at.elapsed() < RETRY)
+                || custody::is_plan_awaiting(&db, &view, plan)
         });
         let (mut is_hindered, has_begun) = (false, !due.start.is_empty() && self.tasks() < TASKS_MAX);
         for (work, plan) in due.start.into_iter().take(TASKS_MAX.saturating_sub(self.tasks())) {

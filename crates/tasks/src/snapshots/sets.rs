@@ -7,7 +7,7 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{self, Problem, Retention, Role, SnapshotOrigin, SnapshotVm};
 use csv_cluster::db::{Access, Claim, ClusterDb};
 use csv_types::mount_point;
-use csv_types::snapshot::{DIRECTORY, Key, Label, Reply, Request, Snapshot, damage_message};
+use csv_types::snapshot::{DIRECTORY, Key, Label, Reply, Request, Snapshot, VmPart, damage_message};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
@@ -93,6 +93,7 @@ impl Part {
             backing: vm.backing,
             cluster: vm.cluster.map(|id| id.to_string()),
             site_failovers: vm.site_failovers,
+            part: vm.part,
         });
         model::Snapshot {
             directory: mount_point::of(&node.config().mount_dir, &self.volume)
@@ -391,6 +392,15 @@ pub fn take(
             .and_then(|()| attempt.finish(report))
             .inspect_err(|_| attempt.discard())
     })
+    .inspect(|parts| mark(node, parts))
+}
+
+/// Marks a new snapshot in the history of its VM and its volumes.
+fn mark(node: &dyn Backend, parts: &[Part]) {
+    let Ok(db) = node.db() else { return };
+    let volumes = parts.iter().filter_map(|part| Some(db.volumes.get(&part.volume)?.id.0));
+    let vm = parts.first().and_then(|part| part.label().vm.as_ref()?.id);
+    volumes.chain(vm).for_each(|id| node.mark(id, model::MarkKind::Snapshot));
 }
 
 struct Attempt<'a> {
@@ -409,8 +419,14 @@ impl<'a> Attempt<'a> {
         is_successor: bool,
     ) -> Outcome<()> {
         for (volume, own) in paths {
-            let (store, label) =
+            let (store, mut label) =
                 (Store { node: self.node, volume }, Box::new(Label { paths: own.clone(), ..label.clone() }));
+            if let Some(vm) = &mut label.vm {
+                let root = crate::paths::absolute(self.node, volume, "").display().to_string();
+                let whole = VmPart { set: label.id, volume: volume.clone(), ..VmPart::default() };
+                vm.part =
+                    Some(VmPart { root, ..vm.part.take().filter(|part| part.is_failback).unwrap_or(whole) });
+            }
             let begun = store.ask(Request::Begin { label, from: None, hold: paths.len() > 1, is_successor });
             if !matches!(begun, Err(Failure::Refused(_))) {
                 self.begun.push(store);
@@ -511,7 +527,7 @@ pub fn reading(volume: &str, name: &str) -> Claim {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn part(volume: &str, name: &str, id: u128) -> Part {

@@ -72,7 +72,7 @@ impl From<Failure> for Problem {
 
 pub type Outcome<T> = std::result::Result<T, Failure>;
 
-pub(super) fn unexpected<T>() -> Outcome<T> {
+pub(crate) fn unexpected<T>() -> Outcome<T> {
     Err(Problem::internal("csvfs has sent a reply of the wrong kind").into())
 }
 

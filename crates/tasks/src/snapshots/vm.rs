@@ -88,8 +88,9 @@ pub(crate) fn label_of(
         id: Some(id),
         backing: Some(backing),
         cluster: Some(db.id),
-        site_failovers: super::replicas::site_failovers(db, id),
+        site_failovers: crate::sites::custody::site_failovers(db, id),
         policies: Some(serde_json::json!(policies)),
+        part: None,
     })
 }
 

@@ -58,7 +58,7 @@ impl Domain {
         }
         match verb {
             "status" => return self.status().map(|status| json!(status)),
-            "stats" => return super::stats::collect(self),
+            "stats" => return super::stats::collect(self, crate::guest_stats::is_brief(arguments)),
             "start" if self.phase() == Some(Phase::Off) => self.online()?,
             "start" => {
                 return Err(Failure::new("the guest has not shut itself down; use `csvctl vm start`"));

@@ -747,6 +747,7 @@ impl Resource for Domain {
         if is_there && self.phase() == Some(Phase::Running) {
             return Ok(());
         }
+        self.settings.startable.clone()?;
         self.terminate()?;
         self.start()
     }

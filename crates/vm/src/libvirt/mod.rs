@@ -45,6 +45,7 @@
 
 mod agent;
 mod control;
+mod counters;
 mod definition;
 mod domain;
 mod hotplug;
@@ -93,6 +94,7 @@ struct Settings {
     /// Unless it is set, memory passes through the connection to the other libvirt, which SSH encrypts.
     tls: Option<bool>,
     bandwidth_mib: u64,
+    startable: Result<(), Failure>,
 }
 
 impl Settings {
@@ -110,6 +112,7 @@ impl Settings {
             shutdown_timeout: Duration::from_secs(number(properties, "shutdown_timeout_s", 120)),
             stays_shut_down: text(properties, "on_guest_shutdown") == Some("stay"),
             uri,
+            startable: crate::template::check_startable(properties),
             tls: text(properties, "migration_tls").map(|_| flag(properties, "migration_tls", false)),
             bandwidth_mib: number(properties, "migration_bandwidth_mib", 0),
         })
@@ -126,6 +129,7 @@ impl ResourceType for LibvirtDomain {
                 Form::Path,
                 "domain XML file on a cluster volume; changes made with virsh edit are saved to it",
             ),
+            crate::template::property(),
             sized("memory_mib", 16 << 20, "1024", "memory that the cluster accounts for, in MiB"),
             sized("cpus", 512, "1", "number of CPUs that the cluster accounts for"),
             optional(

@@ -226,6 +226,13 @@ impl Virsh {
         Some((meta.ino(), meta.len(), meta.modified().ok()?))
     }
 
+    /// libvirt's record of a running domain: its state and its live definition.
+    pub(super) fn status_file(&self, name: &str) -> Result<String, Failure> {
+        let path = self.place.status.join(format!("{name}.xml"));
+        fs::read_to_string(&path)
+            .map_err(|error| Failure::new(format!("cannot read {}: {error}", path.display())))
+    }
+
     /// Takes libvirt's own definition away. A domain that runs goes on.
     pub(super) fn undefine(&self, uuid: &str) -> Result<(), Failure> {
         self.ask(&["undefine", uuid, "--keep-nvram"]).map(drop)

@@ -103,6 +103,7 @@ impl Addresses {
         pci.extend(config.vnc.is_some().then(|| "vga".to_owned()));
         pci.extend(config.guest_agent.then(|| "agent".to_owned()));
         pci.extend(config.has_tablet().then(|| "usb".to_owned()));
+        pci.extend(config.cloud_init.as_ref().map(|_| "seed".to_owned()));
         all.number(Kind::Pci, pci, config, kept);
         all
     }

@@ -201,6 +201,7 @@ pub(crate) fn arguments(
     args.disks(opened.disks);
     args.cards(opened.taps, opened.vhosts);
     args.ports(place, opened.console)?;
+    args.seed()?;
     if start != Start::Cold {
         args.add(["-incoming", "defer"]);
     }
@@ -337,6 +338,26 @@ impl Args<'_> {
         }
     }
 
+    fn mac(&self, card: usize) -> String {
+        let number = self.addresses.get(Kind::Mac, &self.config.nic_names[card]).unwrap_or(card);
+        self.config.nics[card].mac(&self.node.cluster_id, self.config.identity(self.name), number)
+    }
+
+    /// The disk for cloud-init is the last device, so that the guest's own disks keep their names. Some cloud kernels have only virtio.
+    fn seed(&mut self) -> Result<(), Failure> {
+        let Some(settings) = &self.config.cloud_init else { return Ok(()) };
+        let uuid = stable::uuid(&self.node.cluster_id, self.config.identity(self.name));
+        let mac = self.config.nics.first().map(|_| self.mac(0));
+        let seed = settings.seed(self.name, &uuid, mac.as_deref());
+        let seed =
+            seed.map_err(|error| Failure::new(format!("cannot build the disk for cloud-init: {error}")))?;
+        let file = json!({ "driver": "file", "filename": self.file(seed, Path::new("seed")), "read-only": true, "locking": "off" });
+        let node = json!({ "driver": "raw", "node-name": "seed", "read-only": true, "file": file });
+        self.add(["-blockdev", &node.to_string()]);
+        self.add(["-device", &format!("virtio-blk-pci,drive=seed,id=seed-device{}", self.slot("seed"))]);
+        Ok(())
+    }
+
     fn cards(&mut self, taps: Vec<OwnedFd>, mut vhosts: Vec<OwnedFd>) {
         let mut taps = taps.into_iter();
         for (index, nic) in self.config.nics.iter().enumerate() {
@@ -349,10 +370,7 @@ impl Args<'_> {
                 }
                 None => format!("user,id=nic{index}"),
             };
-            let name = &self.config.nic_names[index];
-            let number = self.addresses.get(Kind::Mac, name).unwrap_or(index);
-            let (mac, slot) =
-                (nic.mac(&self.node.cluster_id, self.config.identity(self.name), number), self.slot(name));
+            let (mac, slot) = (self.mac(index), self.slot(&self.config.nic_names[index]));
             self.add(["-netdev", &netdev]);
             // No boot from the network, whose program would have to be of one size on all nodes.
             let driver = nic.driver();

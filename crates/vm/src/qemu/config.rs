@@ -1,6 +1,7 @@
 //! Properties of a virtual machine, read.
 
 use super::addresses::{ADDRESSES, Addresses};
+use super::cloud_init::CloudInit;
 use super::disk::{Bus, Disk, empty_drive};
 use super::edit::{self, PREVIOUS_NVRAM, PREVIOUS_SAVED_STATE};
 use super::nic::Nic;
@@ -94,6 +95,7 @@ pub(crate) struct Config {
     pub(crate) initrd: Option<PathBuf>,
     pub(crate) cmdline: Option<String>,
     pub(crate) nics: Vec<Nic>,
+    pub(crate) cloud_init: Option<CloudInit>,
     pub(crate) serial: Serial,
     pub(crate) vnc: Option<String>,
     pub(crate) vnc_password: Option<String>,
@@ -149,6 +151,7 @@ impl Config {
             previous_nvram: edit::paths(properties, PREVIOUS_NVRAM)?,
             previous_states: edit::paths(properties, PREVIOUS_SAVED_STATE)?,
             allow_block_devices: flag(properties, "allow_block_devices", false),
+            cloud_init: CloudInit::read(properties, !nics.is_empty())?,
             nics,
             memory_mib: number(properties, "memory_mib", 1024),
             cpus: number(properties, "cpus", 1),
@@ -176,11 +179,7 @@ impl Config {
             guest_agent: flag(properties, "guest_agent", false),
             agent_timeout: Duration::from_secs(number(properties, "agent_timeout_s", 60)),
             shutdown_timeout: Duration::from_secs(number(properties, "shutdown_timeout_s", 120)),
-            offline_action: match text(properties, "offline_action") {
-                Some("save") => OfflineAction::Save,
-                Some("kill") => OfflineAction::Kill,
-                _ => OfflineAction::Shutdown,
-            },
+            offline_action: offline_action(properties),
             stays_shut_down: text(properties, "on_guest_shutdown") == Some("stay"),
             save_dir: path(properties, "save_dir"),
             bandwidth_mib: number(properties, "migration_bandwidth_mib", 0),
@@ -298,6 +297,14 @@ fn numbered<'a>(properties: &'a Properties, prefix: &str) -> Result<Vec<(&'a str
 fn generation_id(properties: &Properties) -> Result<Option<Uuid>, String> {
     let wrong = |typed| format!("{GENERATION_ID} takes a UUID, as `uuidgen` prints one, not \"{typed}\"");
     text(properties, GENERATION_ID).map(|typed| typed.parse().map_err(|_| wrong(typed))).transpose()
+}
+
+fn offline_action(properties: &Properties) -> OfflineAction {
+    match text(properties, "offline_action") {
+        Some("save") => OfflineAction::Save,
+        Some("kill") => OfflineAction::Kill,
+        _ => OfflineAction::Shutdown,
+    }
 }
 
 fn firmware(properties: &Properties) -> Result<Firmware, String> {

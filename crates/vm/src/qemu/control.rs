@@ -59,7 +59,9 @@ impl Machine {
             "grow-disk" => self.grow_disk(devices::arguments(verb, arguments)?),
             "move-disk" => disk_move::run(self, arguments),
             "status" => self.tell_status().map(|status| json!(status)),
-            "stats" => super::stats::collect(self, self.online_running()?),
+            "stats" => {
+                super::stats::collect(self, self.online_running()?, crate::guest_stats::is_brief(arguments))
+            }
             "paths" => Ok(self.tell_paths()),
             "pause" => self.button("stop", "paused by an administrator"),
             "resume" => {

@@ -1,8 +1,10 @@
 //! The part of [`crate::vm_copy`] that knows the properties of a built-in VM.
 
+use super::cloud_init;
 use super::config::{Config, Firmware, Serial};
 use super::disk::{Disk, Format, split_commas};
 use super::edit::EARLIER_PATHS;
+use super::nic::Link;
 use super::screen::PRIVATE_SOCKET;
 use csv_resource_api::settings::Properties;
 use std::path::{Path, PathBuf};
@@ -76,7 +78,8 @@ pub(crate) fn restored_properties(original: &Properties, renames: &Properties) -
 
 /// The properties that can run a program on a node, or reach files other than `files` and ISO images below `mount_dir`.
 pub(crate) fn privileged(properties: &Properties, files: &Properties, mount_dir: &Path) -> Vec<String> {
-    const HARMLESS: [&str; 21] = [
+    const HARMLESS: [&str; 22] = [
+        csv_types::groups::TEMPLATE,
         super::TABLET,
         super::GENERATION_ID,
         super::VHOST_NET,
@@ -115,6 +118,7 @@ pub(crate) fn privileged(properties: &Properties, files: &Properties, mount_dir:
                     && path.starts_with('/')
         }
         _ if config.empty_drives.iter().any(|(name, _)| name == key) => true,
+        key if key.starts_with(cloud_init::PREFIX) => true,
         "firmware" => ["bios", "uefi"].contains(&value.as_str()),
         "serial" => ["socket", "none"].contains(&value.as_str()),
         "vnc" => ["none", PRIVATE_SOCKET].contains(&value.as_str()),
@@ -129,5 +133,41 @@ fn is_nic(key: &str) -> bool {
 }
 
 pub(crate) fn without_network(properties: &mut Properties) {
-    properties.retain(|key, _| !is_nic(key));
+    let settings = [cloud_init::ADDRESS, cloud_init::GATEWAY, cloud_init::DNS, cloud_init::NETWORK_CONFIG];
+    properties.retain(|key, _| !is_nic(key) && !settings.contains(&key.as_str()));
+}
+
+/// The bridge of each network card that has one, by the card's property.
+pub(crate) fn bridges(properties: &Properties) -> Properties {
+    let Ok(config) = Config::read(properties) else { return Properties::new() };
+    let cards = config.nic_names.into_iter().zip(config.nics);
+    cards
+        .filter_map(
+            |(name, nic)| if let Link::Bridge(bridge) = nic.link { Some((name, bridge)) } else { None },
+        )
+        .collect()
+}
+
+pub(crate) fn with_bridges(properties: &mut Properties, bridges: &Properties) {
+    for (card, bridge) in bridges {
+        let renamed =
+            |part: String| if part.starts_with("bridge=") { format!("bridge={bridge}") } else { part };
+        properties
+            .entry(card.clone())
+            .and_modify(|value| *value = join_commas(split_commas(value).into_iter().map(renamed)));
+    }
+}
+
+/// Connects all cards to one bridge, without VLAN tags. `macs` has their addresses, in order.
+pub(crate) fn on_bridge(properties: &mut Properties, bridge: &str, macs: &[String]) {
+    let Ok(config) = Config::read(properties) else { return };
+    for ((card, nic), mac) in config.nic_names.into_iter().zip(config.nics).zip(macs) {
+        let parts = [
+            "tap".to_owned(),
+            format!("bridge={bridge}"),
+            format!("mac={mac}"),
+            format!("model={}", nic.model),
+        ];
+        properties.insert(card, join_commas(parts.into_iter()));
+    }
 }

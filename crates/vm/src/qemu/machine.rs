@@ -753,6 +753,7 @@ impl Resource for Machine {
         if self.take_what_is_here()? {
             return Ok(());
         }
+        crate::template::check_startable(&self.configured.properties)?;
         self.off = false;
         self.config = self.configured.clone();
         self.end_leftovers()?;

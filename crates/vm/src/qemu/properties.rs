@@ -11,7 +11,9 @@ pub(crate) fn info() -> TypeInfo {
     properties.extend(devices());
     properties.extend(process());
     properties.extend(behaviour());
+    properties.extend(super::cloud_init::properties());
     properties.extend(records());
+    properties.push(crate::template::property());
     TypeInfo {
         name: csv_types::groups::MACHINE.into(),
         help: "A QEMU virtual machine with failover and live migration".into(),

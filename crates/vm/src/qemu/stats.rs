@@ -10,26 +10,36 @@ use crate::guest_stats::{self, Bindings, DiskStats, Interface, QUERY_LIMIT};
 use csv_resource_api::api::Failure;
 use serde_json::{Value, json};
 
-pub(super) fn collect(machine: &Machine, running: &Running) -> Result<Value, Failure> {
+pub(super) fn collect(machine: &Machine, running: &Running, is_brief: bool) -> Result<Value, Failure> {
     let mut interfaces = interfaces(machine);
-    // An agent that is not known to respond would cost every call its timeout.
-    let reported = machine.agent.is_responsive().then(|| machine.agent_socket().interfaces());
-    let reported = reported.and_then(Result::ok).unwrap_or_default();
-    guest_stats::resolve(&machine.context, &mut interfaces, &bindings(&reported));
+    if !is_brief {
+        // An agent that is not known to respond would cost every call its timeout.
+        let reported = machine.agent.is_responsive().then(|| machine.agent_socket().interfaces());
+        let reported = reported.and_then(Result::ok).unwrap_or_default();
+        guest_stats::resolve(&machine.context, &mut interfaces, &bindings(&reported));
+    }
     let query = |command: &str| running.ask_within(command, json!({}), QUERY_LIMIT);
     let devices = if let Some(devices) = running.block_devices.get() {
         devices
+    } else if is_brief {
+        &Value::Null
     } else {
         let devices = query("query-block")?;
         running.block_devices.get_or_init(|| devices)
     };
     let disks = disks(&machine.config, &running.drives, devices, &query("query-blockstats")?);
-    guest_stats::reply(running.process.pid(), &disks, &interfaces)
+    let is_paused = query("query-status")?["running"] == false;
+    guest_stats::reply(running.process.pid(), &disks, &interfaces, is_paused, std::time::Duration::ZERO)
 }
 
 fn interfaces(machine: &Machine) -> Vec<Interface> {
     let config = &machine.config;
     let addresses = Addresses::assign(config, &config.addresses);
+    let taps = machine.taps_of(config);
+    // A card of the type `user` has no counters.
+    let counters = |card: &String| {
+        taps.iter().find(|tap| tap.property == *card).map_or([None; 2], |tap| guest_stats::traffic(&tap.name))
+    };
     let cards = config.nics.iter().zip(&config.nic_names).enumerate();
     cards
         .map(|(index, (nic, name))| {
@@ -38,6 +48,7 @@ fn interfaces(machine: &Machine) -> Vec<Interface> {
                 name,
                 &nic.mac(&machine.context.node().cluster_id, machine.config.identity(&machine.name), number),
             )
+            .counted(counters(name))
         })
         .collect()
 }

@@ -8,7 +8,7 @@
 use super::super::candidates::{Blocked, Key, Planner};
 use super::resumes;
 use crate::db::{Group, GroupState, MoveCause, NodeState};
-use crate::groups::start_order;
+use crate::groups::{site_watch, start_order};
 use csv_types::NodeId;
 use std::cmp::Reverse;
 
@@ -36,7 +36,7 @@ pub(super) fn start(planner: &mut Planner<'_>) {
             barrier = higher(barrier, group);
         }
     }
-    needing.retain(|group| !resumes::resume(planner, group));
+    needing.retain(|group| !awaits_second_site(planner, group) && !resumes::resume(planner, group));
     if needing.is_empty() {
         return;
     }
@@ -55,6 +55,15 @@ pub(super) fn start(planner: &mut Planner<'_>) {
             Outcome::Stays => {}
         }
     }
+}
+
+fn awaits_second_site<'a>(planner: &mut Planner<'a>, group: &'a Group) -> bool {
+    let mut wanted = planner.resources(&group.name).iter().filter(|of| of.want_online);
+    let Some(why) = wanted.find_map(|vm| site_watch::wait_reason(planner.db, planner.view, vm)) else {
+        return false;
+    };
+    planner.waiting.insert(&group.name, why);
+    true
 }
 
 /// Says of the groups that no node can take why not; last, when it is known what else this plan gives to the nodes.

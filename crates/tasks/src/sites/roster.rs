@@ -1,8 +1,11 @@
 //! The list of its VMs that a cluster sends to its second site, and the records that the second site keeps of it. Nothing here does I/O.
 
+use super::custody::site_failovers;
+use super::records::{TestVm, VmRecord};
 use crate::edits::is_wanted;
+use crate::snapshots::schedule::load;
 use crate::{Result, names};
-use csv_api_client::model::{Problem, RosterVm, SiteRoster};
+use csv_api_client::model::{Problem, RosterVm, SiteRoster, TakenVms};
 use csv_cluster::db::{Claim, ClusterDb, Command, Resource};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,25 +16,25 @@ const REPORT_KEY: &str = "site-report.";
 /// The record of a removed VM stays at least this long, because its first replica may still be in transit.
 const REMOVED_MS_MIN: u64 = 7 * 24 * 3_600_000;
 
-/// A VM of another cluster, as that cluster last reported it to one of this cluster's volumes.
+/// A VM of another cluster, as that cluster last reported it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Record {
     pub cluster: Uuid,
     pub id: Uuid,
-    pub volume: String,
     pub vm: RosterVm,
     /// When a report first lacked it.
     pub removed_unix_ms: Option<u64>,
 }
 
 /// This cluster's VMs. One that is being rebooted counts as running.
-pub(super) fn of(db: &ClusterDb) -> SiteRoster {
+#[must_use]
+pub fn of(db: &ClusterDb) -> SiteRoster {
     let claims = db.operations.running.values().flat_map(|task| &task.stage.claims);
     let restarting = Vec::from_iter(claims.filter(|claim| matches!(claim, Claim::Restart(_))));
     let mut by_group = BTreeMap::<&str, Vec<&String>>::new();
     names::machines(db).for_each(|vm| by_group.entry(&vm.group).or_default().push(&vm.name));
     let entry = |vm: &Resource| {
-        let group = db.groups.get(&vm.group)?;
+        let group = db.groups.get(&vm.group).filter(|_| TestVm::of(db, db.vm_id(vm)).is_none())?;
         let earlier = group.policy.start_after.iter().filter_map(|name| by_group.get(name.as_str()));
         Some(RosterVm {
             id: db.vm_id(vm).to_string(),
@@ -41,31 +44,39 @@ pub(super) fn of(db: &ClusterDb) -> SiteRoster {
             start_after: earlier.flatten().map(|name| (*name).clone()).collect(),
             start_after_delay_ms: Some(group.policy.start_after_delay_ms).filter(|ms| *ms > 0),
             start_after_agent_ms: Some(group.policy.start_after_agent_ms).filter(|ms| *ms > 0),
+            site_failovers: site_failovers(db, db.vm_id(vm)),
         })
     };
     SiteRoster { cluster: db.id.to_string(), vms: names::machines(db).filter_map(entry).collect() }
 }
 
-fn report_key(db: &ClusterDb, volume: &str, cluster: Uuid) -> String {
-    format!("{REPORT_KEY}{}", db.adopted_id(&format!("{volume}/{cluster}")))
+/// The VMs of a roster that this cluster has taken over since.
+#[must_use]
+pub fn taken(db: &ClusterDb, roster: &SiteRoster) -> TakenVms {
+    let count =
+        |vm: &RosterVm| site_failovers(db, vm.id.parse().ok()?).filter(|own| Some(*own) > vm.site_failovers);
+    TakenVms {
+        site_failovers: roster.vms.iter().filter_map(|vm| Some((vm.id.clone(), count(vm)?))).collect(),
+    }
 }
 
-/// When a cluster last reported to a volume, by this cluster's clock.
-pub(super) fn reported_unix_ms(db: &ClusterDb, volume: &str, cluster: Uuid) -> Option<u64> {
-    super::schedule::load(db, &report_key(db, volume, cluster))
+/// When a cluster last reported, by this cluster's clock.
+pub(super) fn reported_unix_ms(db: &ClusterDb, cluster: Uuid) -> Option<u64> {
+    load(db, &format!("{REPORT_KEY}{cluster}"))
 }
 
 impl Record {
-    fn key(&self, db: &ClusterDb) -> String {
-        format!("{VM_KEY}{}", db.adopted_id(&format!("{}/{}/{}", self.volume, self.cluster, self.id)))
+    fn key(db: &ClusterDb, cluster: Uuid, id: Uuid) -> String {
+        format!("{VM_KEY}{}", db.adopted_id(&format!("{cluster}/{id}")))
+    }
+
+    pub(super) fn of(db: &ClusterDb, cluster: Uuid, id: Uuid) -> Option<Record> {
+        load(db, &Record::key(db, cluster, id))
     }
 
     #[must_use]
-    pub fn all(db: &ClusterDb, volume: &str) -> Vec<Record> {
-        let keys = db.properties.keys().filter(|key| key.starts_with(VM_KEY));
-        keys.filter_map(|key| super::schedule::load::<Record>(db, key))
-            .filter(|of| of.volume == volume)
-            .collect()
+    pub fn all(db: &ClusterDb) -> Vec<Record> {
+        db.properties_with(VM_KEY).filter_map(|(key, _)| load(db, key)).collect()
     }
 
     /// True if it is kept only for as long as its VM has a replica.
@@ -78,7 +89,6 @@ impl Record {
 /// The commands that store a roster. `has_replica` is asked about the VMs of expired records.
 pub fn accept(
     db: &ClusterDb,
-    volume: &str,
     roster: SiteRoster,
     now_unix_ms: u64,
     has_replica: impl Fn(Uuid) -> bool,
@@ -88,21 +98,23 @@ pub fn accept(
             .map_err(|error| Problem::invalid(format!("the ID {text:?} is not a UUID: {error}")))
     };
     let cluster = uuid(&roster.cluster)?;
-    let listed = |vm: RosterVm| {
-        Ok(Record { cluster, id: uuid(&vm.id)?, volume: volume.to_owned(), vm, removed_unix_ms: None })
-    };
+    let listed = |vm: RosterVm| Ok(Record { cluster, id: uuid(&vm.id)?, vm, removed_unix_ms: None });
     let listed = roster.vms.into_iter().map(listed).collect::<Result<Vec<Record>>>()?;
     let ids = BTreeSet::from_iter(listed.iter().map(|record| record.id));
-    let removed = Record::all(db, volume)
-        .into_iter()
-        .filter(|record| record.cluster == cluster && !ids.contains(&record.id))
-        .map(|record| Record { removed_unix_ms: record.removed_unix_ms.or(Some(now_unix_ms)), ..record });
+    // A cluster that has stopped reporting is treated like one that has removed its VMs then.
+    let removed = Record::all(db).into_iter().filter_map(|record| {
+        let last =
+            if record.cluster == cluster { Some(now_unix_ms) } else { reported_unix_ms(db, record.cluster) };
+        let gone = Record { removed_unix_ms: record.removed_unix_ms.or(last), ..record };
+        let is_over = gone.is_expired(now_unix_ms) && !has_replica(gone.id);
+        (if gone.cluster == cluster { !ids.contains(&gone.id) } else { is_over }).then_some(gone)
+    });
     let values = listed.into_iter().chain(removed).map(|record| {
         let is_kept = !record.is_expired(now_unix_ms) || has_replica(record.id);
-        (record.key(db), serde_json::to_string(&record).ok().filter(|_| is_kept))
+        (Record::key(db, record.cluster, record.id), serde_json::to_string(&record).ok().filter(|_| is_kept))
     });
     Ok(values
-        .chain([(report_key(db, volume, cluster), Some(now_unix_ms.to_string()))])
+        .chain([(format!("{REPORT_KEY}{cluster}"), Some(now_unix_ms.to_string()))])
         .filter(|(key, value)| db.properties.get(key) != value.as_ref())
         .map(|(key, value)| Command::Property { key, value })
         .collect())
@@ -114,6 +126,19 @@ mod tests {
     use csv_node_tools::testbed::Bed;
 
     #[test]
+    fn a_roster_of_700_vms_fits_into_a_request() {
+        let vm = |number: u128| RosterVm {
+            id: Uuid::from_u128(number).to_string(),
+            name: format!("application-server-{number}"),
+            start_after: vec!["database-server-1".into()],
+            site_failovers: Some(2),
+            ..RosterVm::default()
+        };
+        let roster = SiteRoster { cluster: Uuid::nil().to_string(), vms: (0..700).map(vm).collect() };
+        assert!(serde_json::to_vec(&roster).unwrap().len() < csv_api_client::model::BODY_BYTES_MAX);
+    }
+
+    #[test]
     fn a_removal_is_remembered_while_the_vm_has_a_replica() {
         let mut bed = Bed::nodes(1);
         let mut report = |cluster: u128, ids: &[u128], now_unix_ms, has_replica: bool| {
@@ -122,12 +147,10 @@ mod tests {
                 cluster: Uuid::from_u128(cluster).to_string(),
                 vms: ids.iter().map(vm).collect(),
             };
-            for command in accept(&bed.db, "V", roster, now_unix_ms, |_| has_replica).unwrap() {
+            for command in accept(&bed.db, roster, now_unix_ms, |_| has_replica).unwrap() {
                 bed.ok(command);
             }
-            BTreeMap::from_iter(
-                Record::all(&bed.db, "V").iter().map(|of| (of.id.as_u128(), of.removed_unix_ms)),
-            )
+            BTreeMap::from_iter(Record::all(&bed.db).iter().map(|of| (of.id.as_u128(), of.removed_unix_ms)))
         };
         report(100, &[1, 2], 1, false);
         assert_eq!(
@@ -138,6 +161,10 @@ mod tests {
         assert_eq!(report(100, &[], 3, false), [(1, Some(3)), (2, Some(3)), (3, None)].into());
         let later = 4 + REMOVED_MS_MIN;
         assert_eq!(report(100, &[1], later, true), [(1, None), (2, Some(3)), (3, None)].into());
-        assert_eq!(report(100, &[1], later, false), [(1, None), (3, None)].into());
+        assert_eq!(
+            report(100, &[1], later, false),
+            [(1, None)].into(),
+            "the other cluster has been silent for a week"
+        );
     }
 }

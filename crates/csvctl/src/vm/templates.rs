@@ -1,0 +1,110 @@
+//! `csvctl vm template` and `deploy`.
+
+use crate::api::{Api, path};
+use crate::args::read_file;
+use crate::output::either;
+use anyhow::{Result, ensure};
+use csv_api_client::model::{Deployment, TemplateSpec, VmClone};
+use std::path::{Path, PathBuf};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TemplateArgs {
+    /// Name of the virtual machine.
+    #[arg(value_name = "VM")]
+    name: String,
+    /// Leave the virtual machine as it is, and create a template with this name from a copy.
+    #[arg(long = "as", value_name = "NAME")]
+    new_name: Option<String>,
+    /// Copy this snapshot instead of the present state.
+    #[arg(long, requires = "new_name")]
+    snapshot: Option<String>,
+    /// Turn a template back into a virtual machine, as for an update.
+    #[arg(long, conflicts_with = "new_name")]
+    revert: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct DeployArgs {
+    /// Name of the template.
+    template: String,
+    /// Names of the new virtual machines, which are also their host names.
+    #[arg(value_name = "VM", required = true)]
+    vms: Vec<String>,
+    /// Create this many for each name, numbered from 1.
+    #[arg(long)]
+    count: Option<u32>,
+    /// Volume or subvolume for their directories [default: the template's volume].
+    #[arg(long)]
+    volume: Option<String>,
+    /// Address of the first, such as 10.0.0.11/24; the others get the following ones [default: DHCP].
+    #[arg(long, value_name = "ADDRESS/PREFIX")]
+    address: Option<String>,
+    /// Default gateway.
+    #[arg(long, value_name = "ADDRESS")]
+    gateway: Option<String>,
+    /// Name servers and search domains.
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',')]
+    dns: Vec<String>,
+    /// Complete network configuration for cloud-init.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["address", "gateway", "dns"])]
+    network_config: Option<PathBuf>,
+    /// Name of the guest's default user [default: the image's].
+    #[arg(long)]
+    user: Option<String>,
+    /// File with public SSH keys for that user; may be repeated.
+    #[arg(long, value_name = "FILE")]
+    ssh_key: Vec<PathBuf>,
+    /// User data for cloud-init, such as a #cloud-config document or a script.
+    #[arg(long, value_name = "FILE")]
+    user_data: Option<PathBuf>,
+    /// Start them, and wait until they are running.
+    #[arg(long)]
+    start: bool,
+}
+
+pub(super) fn convert(
+    api: &Api,
+    TemplateArgs { name, new_name, snapshot, revert }: TemplateArgs,
+) -> Result<()> {
+    match &new_name {
+        Some(new) => api.order(
+            "POST",
+            &path("vms", &name, "/clone"),
+            &VmClone { name: new.clone(), snapshot, template: Some(true) },
+        ),
+        None => api.order("PUT", &path("vms", &name, "/template"), &TemplateSpec { template: !revert }),
+    }?;
+    let name = new_name.unwrap_or(name);
+    api.show(&serde_json::json!({ "name": name, "template": !revert }), || match revert {
+        true => format!("{name} is a virtual machine; start it with `csvctl vm start {name}`"),
+        false => format!(
+            "{name} is a template; create virtual machines from it with `csvctl vm deploy {name} NAME...`"
+        ),
+    })
+}
+
+/// An empty file is a mistake, and would leave the guests without what it was meant to hold.
+fn read(file: &Path) -> Result<String> {
+    let text = read_file(file)?;
+    ensure!(!text.trim().is_empty(), "{} is empty", file.display());
+    Ok(text)
+}
+
+pub(super) fn deploy(api: &Api, args: DeployArgs) -> Result<()> {
+    let keys = args.ssh_key.iter().map(|file| read(file)).collect::<Result<Vec<_>>>()?;
+    let order = Deployment {
+        vms: args.vms,
+        count: args.count,
+        volume: args.volume,
+        address: args.address,
+        gateway: args.gateway,
+        dns: (!args.dns.is_empty()).then(|| args.dns.join(",")),
+        network_config: args.network_config.as_deref().map(read).transpose()?,
+        user: args.user,
+        ssh_keys: (!keys.is_empty()).then(|| Vec::from_iter(keys.iter().map(|text| text.trim())).join("\n")),
+        user_data: args.user_data.as_deref().map(read).transpose()?,
+        start: Some(args.start),
+    };
+    let change = api.attempt("POST", &path("vms", &args.template, "/deployments"), &order)?;
+    super::batch::report(api, change, |_| either(args.start, "running", "created"))
+}

@@ -1,0 +1,42 @@
+//! The marks on the disks of a template, and on the directories of the VMs that are made from it. Copies keep both.
+
+use csv_types::snapshot::TEMPLATE_ATTRIBUTE;
+use csv_vm::attributes::Attributes;
+use rustix::io::Errno;
+use std::io;
+use std::path::Path;
+
+const DIRECTORY_ATTRIBUTE: &str = "user.csv-vm-directory.1";
+
+pub(super) fn is_protected(file: &Path) -> bool {
+    rustix::fs::getxattr(file, TEMPLATE_ATTRIBUTE, &mut [0; 8][..]).is_ok()
+}
+
+pub(super) fn protect(file: &Path, is_on: bool) -> io::Result<()> {
+    let changed = if is_on {
+        rustix::fs::setxattr(file, TEMPLATE_ATTRIBUTE, b"1", rustix::fs::XattrFlags::empty())
+    } else {
+        rustix::fs::removexattr(file, TEMPLATE_ATTRIBUTE)
+    };
+    match changed {
+        Err(Errno::NODATA | Errno::NOENT) if !is_on => Ok(()),
+        other => other.map_err(io::Error::from).and_then(|()| std::fs::File::open(file)?.sync_all()),
+    }
+}
+
+/// The attributes for a directory that goes away with its VM.
+#[must_use]
+pub fn as_own_directory(mut like: Attributes) -> Attributes {
+    // The value is hexadecimal.
+    like.xattrs.insert(DIRECTORY_ATTRIBUTE.to_owned(), "31".to_owned());
+    like
+}
+
+pub(super) fn remove_directory(path: &Path) -> io::Result<()> {
+    match rustix::fs::getxattr(path, DIRECTORY_ATTRIBUTE, &mut [0; 8][..])
+        .and_then(|_| rustix::fs::rmdir(path))
+    {
+        Err(Errno::NODATA | Errno::NOENT | Errno::NOTEMPTY) => Ok(()),
+        other => Ok(other?),
+    }
+}

@@ -1,0 +1,93 @@
+use super::record::{MINUTE_MS, RECORD_BYTES};
+use super::*;
+use csv_api_client::model::MarkKind;
+use std::os::unix::fs::MetadataExt;
+
+const VM: Uuid = Uuid::from_u128(1);
+const START: u32 = 20_000 * 1440;
+
+fn opened(dir: &Path) -> History {
+    let history = History::default();
+    history.open(dir);
+    history
+}
+
+fn at(minute: u32) -> Record {
+    Record::at(u64::from(START + minute) * MINUTE_MS)
+}
+
+fn busy(minute: u32, seconds: f64, cpus: f64) -> Record {
+    let mut record = at(minute);
+    record.add(Value::Seconds, seconds);
+    record.add(Value::CpuSeconds, seconds * cpus);
+    record
+}
+
+fn series(history: &History, minutes: RangeInclusive<u32>, step_minutes: u32) -> Series {
+    let minutes = Some(START + minutes.start()..=START + minutes.end());
+    let query = Query { ids: vec![VM], minutes, step_minutes, peak_of: LoadMetric::Cpu };
+    history.answer(&query).unwrap().remove(&VM).unwrap_or_default()
+}
+
+fn cpus(series: &Series) -> Vec<Option<f64>> {
+    series.steps.values().map(|step| step.rates().map(|rates| rates.cpus)).collect()
+}
+
+#[test]
+fn nodes_and_restarts_add_up_to_one_history() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    for (node, record) in
+        [(0, busy(0, 30.0, 1.0)), (0, busy(0, 30.0, 3.0)), (0, busy(1, 15.0, 1.0)), (1, busy(1, 45.0, 0.0))]
+    {
+        opened(dirs[node].path()).add(VM, record).unwrap();
+    }
+    opened(dirs[1].path()).add(VM, at(3).marked(MarkKind::Snapshot)).unwrap();
+    opened(dirs[1].path()).add(VM, at(1).marked(MarkKind::Migration)).unwrap();
+    let whole = |step| {
+        let mut whole = series(&opened(dirs[0].path()), 0..=9, step);
+        whole.merge(&series(&opened(dirs[1].path()), 0..=9, step));
+        whole
+    };
+    assert_eq!((cpus(&whole(1)), whole(1).peak), (vec![Some(2.0), Some(0.25), None], (2.0, at(0).unix_ms())));
+    assert_eq!((cpus(&whole(10)), whole(10).peak), (vec![Some(1.125)], whole(1).peak));
+    assert_eq!(Vec::from_iter(whole(10).steps[&START].marks()), [MarkKind::Migration, MarkKind::Snapshot]);
+}
+
+#[test]
+fn it_keeps_a_week_in_less_than_a_mib_whatever_the_clock_does() {
+    let dir = tempfile::tempdir().unwrap();
+    let history = opened(dir.path());
+    // The clock is set back every day, so that each file reaches its limit.
+    for day in 0..10 {
+        (0..2400).for_each(|minute| history.add(VM, busy(day * 1440 + minute % 1440, 60.0, 1.0)).unwrap());
+    }
+    let days = dir.path().join(DIRECTORY).read_dir().unwrap();
+    let bytes: u64 =
+        days.map(|day| day.unwrap().path().join(VM.to_string()).metadata().unwrap().size()).sum();
+    assert!(bytes < 1 << 20, "{bytes}");
+    let week = || series(&history, 3 * 1440..=10 * 1440, 1).steps.len();
+    assert_eq!(week(), 7 * 1440);
+    history.add(VM, busy(9000 * 1440, 60.0, 1.0)).unwrap();
+    assert_eq!(week(), 7 * 1440);
+}
+
+#[test]
+fn format_1_is_read_also_with_a_damaged_end() {
+    let dir = tempfile::tempdir().unwrap();
+    let day = dir.path().join("history/1/20000");
+    let values = [60.0_f32, 30.0, 600.0, 1.0, 2.0, 120.0, 60.0, 3.0, 4.0, 0.5, 0.75].map(f32::to_bits);
+    let record = Vec::from_iter([START, 1 << 4].into_iter().chain(values).flat_map(u32::to_le_bytes));
+    std::fs::create_dir_all(&day).unwrap();
+    std::fs::write(
+        day.join(VM.to_string()),
+        [record, vec![0; RECORD_BYTES], vec![0xff; RECORD_BYTES + 5]].concat(),
+    )
+    .unwrap();
+    let history = opened(dir.path());
+    history.add(VM, busy(1, 10.0, 1.0)).unwrap();
+    let found = series(&history, 0..=9, 1);
+    let (first, rates) = (found.steps[&START], found.steps[&START].rates().unwrap());
+    assert_eq!(cpus(&found), [Some(0.5), Some(1.0)]);
+    assert_eq!((rates.memory_bytes, rates.reads_per_s, rates.write_latency_ms), (10.0, 2.0, Some(12.5)));
+    assert_eq!(Vec::from_iter(first.marks()), [MarkKind::Pause]);
+}

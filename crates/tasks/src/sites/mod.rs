@@ -1,0 +1,35 @@
+//! Two clusters as the first and the second site of the same VMs (decision 094). They share no state and cannot fence each other.
+//!
+//! Each failover and failback raises a count that belongs to the VM, and the cluster with the higher count has the VM.
+
+pub mod custody;
+pub mod give_back;
+pub mod map;
+pub mod plan;
+pub mod records;
+pub mod reporter;
+pub mod roster;
+pub mod take_back;
+
+use crate::worker::in_helper;
+use crate::{Backend, Result};
+use csv_file_helper::files::Operation;
+use csv_file_helper::replication::LinkJob;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// Calls the API of the cluster that `ssh HOST csvctl` administers.
+pub fn post<T: DeserializeOwned>(
+    node: &dyn Backend,
+    (host, path): (&str, &str),
+    body: &impl Serialize,
+    limit_s: u32,
+) -> Result<T> {
+    let job = LinkJob::Post { host: host.to_owned(), path: path.to_owned(), body: serde_json::json!(body) };
+    in_helper(node, "", Operation::Replication(Box::new(job)), limit_s).map_err(|problem| {
+        csv_api_client::model::Problem {
+            detail: problem.detail.replace("the volume did not", &format!("{host} did not")),
+            ..problem
+        }
+    })
+}

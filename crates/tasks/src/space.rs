@@ -1,0 +1,121 @@
+//! What takes the space of a volume: the blocks of each VM, shared blocks, and snapshots.
+
+use crate::snapshots::store::{Filter, Store, unexpected};
+use crate::worker::{SHORT_LIMIT_S, in_helper};
+use crate::{Backend, Result, names, paths};
+use csv_api_client::model::{Problem, VmSpace, VolumeSpace};
+use csv_cluster::db::{ClusterDb, Volume};
+use csv_file_helper::files::{Operation, VmFilesJob};
+use csv_types::admin::{self, Answer};
+use csv_types::snapshot::{Blocks, DIRECTORY, Reply, Request, SpaceCursor};
+use rangemap::RangeSet;
+use std::collections::BTreeMap;
+
+const PATHS_PER_REQUEST: usize = 256;
+/// About 200 MiB of memory.
+const RANGES_MAX: usize = 1 << 22;
+
+/// The shared blocks that have been seen.
+#[derive(Default)]
+struct Shared(RangeSet<u64>);
+
+impl Shared {
+    fn bytes(&self) -> u64 {
+        self.0.iter().map(|range| range.end - range.start).sum()
+    }
+
+    /// The blocks of each path.
+    fn measure(&mut self, store: Store<'_>, paths: &[String]) -> Result<Vec<Blocks>> {
+        let mut all = vec![Blocks::default(); paths.len()];
+        for (paths, sums) in paths.chunks(PATHS_PER_REQUEST).zip(all.chunks_mut(PATHS_PER_REQUEST)) {
+            let mut position = Some(SpaceCursor::default());
+            while let Some(from) = position {
+                let Reply::Space { blocks, shared, next } =
+                    store.ask(Request::Space { paths: paths.to_vec(), from })?
+                else {
+                    return Ok(unexpected()?);
+                };
+                for (sum, more) in sums.iter_mut().zip(blocks) {
+                    sum.own_bytes += more.own_bytes;
+                    sum.shared_bytes += more.shared_bytes;
+                }
+                self.0.extend(shared.into_iter().map(|(start, end)| start..end));
+                if self.0.len() > RANGES_MAX {
+                    let detail = format!(
+                        "{} has more than {RANGES_MAX} shared ranges, too many to add up",
+                        store.volume
+                    );
+                    return Err(Problem::conflict(format!(
+                        "{detail}; `csvctl snapshot list` shows the space of each snapshot"
+                    )));
+                }
+                position = next;
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// The VMs that use each file on the volume.
+fn users(node: &dyn Backend, db: &ClusterDb, volume: &str) -> Result<BTreeMap<String, Vec<String>>> {
+    let job =
+        VmFilesJob::Captured { vms: names::machines(db).cloned().collect(), volumes: paths::readable(db) };
+    let files: BTreeMap<String, Vec<String>> =
+        in_helper(node, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)?;
+    let here = |(file, vms): (String, Vec<String>)| {
+        paths::locate(node, db, &file).ok().filter(|(own, _)| own == volume).map(|(_, path)| (path, vms))
+    };
+    Ok(files.into_iter().filter_map(here).collect())
+}
+
+/// Reads every extent of the VMs and snapshots, so the figures are not of one instant.
+pub fn of_volume(node: &dyn Backend, db: &ClusterDb, volume: &Volume) -> Result<VolumeSpace> {
+    let store = Store { node, volume: &volume.name };
+    let Answer::State { rows } = node.volume(&admin::Request::State { volume: Some(volume.name.clone()) })?
+    else {
+        return Ok(unexpected()?);
+    };
+    let space = rows.iter().find_map(|row| row.load.space);
+    let space = space.ok_or_else(|| {
+        Problem::conflict(format!("{} has no coordinator; see `csvctl volume list`", volume.directory()))
+    })?;
+    let (users, mut shared, mut vms) =
+        (users(node, db, &volume.name)?, Shared::default(), BTreeMap::<&String, VmSpace>::new());
+    let mut common_bytes = 0;
+    for (names, blocks) in users.values().zip(shared.measure(store, &Vec::from_iter(users.keys().cloned()))?)
+    {
+        // A backing file is shared without sharing blocks.
+        let common = if names.len() > 1 { blocks.own_bytes } else { 0 };
+        common_bytes += common;
+        for name in names {
+            let own = vms.entry(name).or_insert_with(|| VmSpace { vm: name.clone(), ..VmSpace::default() });
+            own.own_bytes += blocks.own_bytes - common;
+            own.shared_bytes += blocks.shared_bytes + common;
+        }
+    }
+    let (of_vms, (snapshots, _)) = (shared.bytes(), store.list(Filter::default(), true)?.unwrap_or_default());
+    let mut snapshot_bytes = 0;
+    // The shared blocks of other snapshots may belong to present files, which are not measured.
+    for (is_of_vm, seen) in [(true, &mut shared), (false, &mut Shared::default())] {
+        let selected = snapshots.iter().filter(|snapshot| snapshot.label.vm.is_some() == is_of_vm);
+        let paths = Vec::from_iter(selected.map(|snapshot| format!("{DIRECTORY}/{}", snapshot.label.name)));
+        snapshot_bytes += seen.measure(store, &paths)?.iter().map(|blocks| blocks.own_bytes).sum::<u64>();
+    }
+    snapshot_bytes += shared.bytes() - of_vms;
+    let mut vms = Vec::from_iter(vms.into_values());
+    vms.sort_by_key(|vm| std::cmp::Reverse((vm.own_bytes, vm.shared_bytes)));
+    let (own_bytes, shared_bytes) = (vms.iter().map(|vm| vm.own_bytes).sum::<u64>(), of_vms + common_bytes);
+    let known = own_bytes + shared_bytes + snapshot_bytes;
+    let used_bytes = space.size_bytes.saturating_sub(space.free_bytes).max(known);
+    let (volume, size_bytes) = (volume.directory().clone(), space.size_bytes);
+    Ok(VolumeSpace {
+        volume,
+        size_bytes,
+        used_bytes,
+        own_bytes,
+        shared_bytes,
+        snapshot_bytes,
+        other_bytes: used_bytes - known,
+        vms,
+    })
+}
