@@ -212,3 +212,19 @@ tests:
       - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
         eval_time: 11m
         exp_samples: [{labels: '{subject="S", alertname="CsvVolumeMaintenance"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="vm-failed-over",subject="S"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvVmFailedOver, eval_time: 9m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{subject="S", alertname="CsvVmFailedOver"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'csv_alert{kind="site-unanswered",subject="S"}', values: _x10 1x20}
+    alert_rule_test: [{alertname: CsvSiteUnanswered, eval_time: 9m}]
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{subject="S", alertname="CsvSiteUnanswered"}', value: 1}]

@@ -208,3 +208,15 @@ groups:
         annotations:
           summary: "{{ $labels.subject }} is in maintenance, so its reads and writes wait"
           description: End it with csvctl volume maintenance off.
+      - alert: CsvVmFailedOver
+        expr: max by (cluster, subject) (csv_alert{kind="vm-failed-over"})
+        labels: {severity: warning}
+        annotations:
+          summary: "VMs have failed over to {{ $labels.subject }}, and are neither started nor backed up here"
+          description: csvctl alert list names them. Run csvctl site failback at that site to return them.
+      - alert: CsvSiteUnanswered
+        expr: max by (cluster, subject) (csv_alert{kind="site-unanswered"})
+        labels: {severity: warning}
+        annotations:
+          summary: "VMs were started without a response from {{ $labels.subject }}, and may be running there too"
+          description: Restore the SSH connection. Until then, check that they have not failed over to that site.
