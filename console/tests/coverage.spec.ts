@@ -4,7 +4,7 @@ import fs from "node:fs";
 
 /** The operations that no source spells out, each with its reason. */
 const UNUSED: Record<string, string> = {
-  "GET /metrics": "for Prometheus; the charts use the volume's history",
+  "GET /metrics": "for Prometheus; the charts use the history of each VM and volume",
   "GET /v1/openapi.json": "describes the API itself",
   "GET /v1/events/stream": "the console polls GET /v1/events, which survives a failover",
   "GET /v1/io": "shown for each volume, from GET /v1/volumes/{name}/io",
@@ -17,8 +17,9 @@ const UNUSED: Record<string, string> = {
   "DELETE /v1/lines/{id}": "called by guest/channel.ts, with a computed path",
   "POST /v1/volumes/{name}/received-snapshots": "only for `csvctl snapshot receive`",
   "POST /v1/volumes/{name}/snapshot-offers": "only for `csvctl snapshot receive`",
-  "POST /v1/volumes/{name}/site-rosters": "only for `csvctl snapshot receive`",
-  "GET /v1/volumes/{name}/failover-plan": "only for `csvctl site plan`",
+  "GET /v1/volumes/{name}/history": "GET /v1/volumes/{name}/metrics has the same samples, for any period",
+  "POST /v1/site-rosters": "only the other site's cluster calls it",
+  "POST /v1/site-returns": "only the other site's cluster calls it, during a failback",
   "POST /v1/disk-compactions": "only for `csvctl disk compact`; the console shows and cancels its task",
   "POST /v1/session": "csv-web calls it for /auth/password and /auth/oidc",
   "PUT /v1/rolling-updates/{id}": "only for `csvctl cluster rolling-update`",

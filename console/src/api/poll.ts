@@ -18,7 +18,7 @@ export interface Polled<T> {
 /** Has everything on the page read anew, after an order. */
 export const refresh = () => dispatchEvent(new Event(REFRESH));
 
-export function usePoll<T>(at: string | undefined, everyMs: number): Polled<T> {
+export function usePoll<T>(at: string | undefined, everyMs: number, limitMs?: number): Polled<T> {
   const [polled, setPolled] = useState<Polled<T>>({});
   useEffect(() => {
     if (at === undefined) return;
@@ -35,7 +35,7 @@ export function usePoll<T>(at: string | undefined, everyMs: number): Polled<T> {
       isAsking = true;
       try {
         if (isHidden()) return;
-        const data = await request<T>("GET", at);
+        const data = await request<T>("GET", at, undefined, limitMs);
         const text = JSON.stringify(data);
         if (!hasEnded && text !== shown) setPolled({ data });
         shown = text;
@@ -54,6 +54,6 @@ export function usePoll<T>(at: string | undefined, everyMs: number): Polled<T> {
       clearTimeout(timer);
       removeEventListener(REFRESH, ask);
     };
-  }, [at, everyMs]);
+  }, [at, everyMs, limitMs]);
   return polled;
 }

@@ -10,7 +10,6 @@ import { Loaded } from "../parts/Loaded";
 import { Panel } from "../parts/Page";
 import { State } from "../parts/State";
 import { BackUpVm } from "./BackUpVm";
-import { SiteFailover } from "./SiteFailover";
 
 type Row = Schemas["Protection"];
 
@@ -20,16 +19,8 @@ const hasNoCopy = (row: Row): boolean => !row.replica_unix_ms && !row.backup_uni
 
 export function Protection(): ReactNode {
   const polled = usePoll<Row[]>("/v1/protection", EVERY_MS.rarely);
-  const failOver = (
-    <DialogAction
-      verb="Fail over"
-      on="to this site"
-      needs="administer"
-      dialog={(opened) => <SiteFailover {...opened} />}
-    />
-  );
   return (
-    <Panel title="Newest good copies" actions={failOver}>
+    <Panel title="Newest good copies">
       <Loaded from={polled}>
         {(rows) => (
           <>

@@ -4,7 +4,7 @@ import { type ReactNode, useId, useState } from "react";
 import { useAttempt } from "../api/attempt";
 import { Failure } from "../api/client";
 import { bytes } from "../format";
-import { JsonField } from "../forms/JsonField";
+import { LinesField } from "../parts/Fields";
 import { Trouble } from "../parts/Loaded";
 
 /** The API's limit for a request. */
@@ -50,7 +50,7 @@ export function ManifestField({
         />
       </FormGroup>
       {failure && <Trouble problem={failure} />}
-      <JsonField
+      <LinesField
         label="Manifest"
         help='Optional labels, sections, status fields, actions and links, such as {"version": 1, "label": "Web server"}.'
         rows={8}

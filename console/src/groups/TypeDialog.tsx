@@ -4,7 +4,7 @@ import { type ReactNode, useState } from "react";
 import { Failure, path } from "../api/client";
 import { useInitial } from "../api/edits";
 import { submit } from "../api/orders";
-import { parseObject } from "../forms/JsonField";
+import { parseObject } from "../forms/json";
 import type { ResourceType } from "../forms/properties";
 import { Rows } from "../forms/Rows";
 import { Dialog } from "../parts/Dialog";

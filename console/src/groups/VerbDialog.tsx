@@ -2,10 +2,10 @@
 import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import type { Schemas } from "../api/types";
-import { JsonField, parseObject } from "../forms/JsonField";
+import { parseObject } from "../forms/json";
 import { SelectField } from "../forms/SelectField";
 import { Dialog } from "../parts/Dialog";
-import { TextField } from "../parts/Fields";
+import { LinesField, TextField } from "../parts/Fields";
 
 interface Props {
   resource: string;
@@ -57,7 +57,7 @@ export function VerbDialog({ resource, verbs, onRun, onClose }: Props): ReactNod
         {takesUser ? (
           <TextField label="User" isRequired value={user} onChange={setUser} />
         ) : (
-          <JsonField
+          <LinesField
             label="Arguments"
             help='Empty, or a JSON object such as {"user": "anna"}.'
             rows={3}

@@ -1,43 +1,76 @@
 // Lines over time. The legend has the latest and the highest value in words, for those who do not see lines.
-import type { Sample } from "../api/types";
+import type { ReactNode } from "react";
+import type { Timeline } from "../api/types";
 import { NOTHING } from "../format";
-import { Panel } from "./Page";
+import { Panel } from "../parts/Page";
+import { MARKS, namesOf, stepsOf, timeIn } from "./timeline";
 
-type ValueOf = (sample: Sample) => number | null | undefined;
+type ValueOf<S> = (sample: S) => number | null | undefined;
 
-interface Props {
+/** A letter needs this much of the width, in percent. A mark that is closer to the last one has only its line. */
+const LETTER_WIDTH = 3;
+
+interface Props<S> {
   title: string;
-  samples: Sample[];
-  lines: Record<string, ValueOf>;
+  timeline: Timeline;
+  samples: S[];
+  lines: Record<string, ValueOf<S>>;
   format: (value: number) => string;
   top?: number | null;
+  /** The scale ends at a power of two. */
+  isBinary?: boolean;
 }
 
-export function Chart({ title, samples, lines, format, top }: Props) {
-  const [first, last] = [samples[0], samples.at(-1)];
-  if (!first || !last)
+export function Chart<S extends { at_unix_ms: number }>({
+  title,
+  timeline,
+  samples,
+  lines,
+  format,
+  top,
+  isBinary,
+}: Props<S>): ReactNode {
+  const last = samples.at(-1);
+  if (!last)
     return (
       <Panel title={title}>
-        <p className="subtle">No samples yet.</p>
+        <p className="subtle">No samples in this period.</p>
       </Panel>
     );
 
-  const peak = (valueOf: ValueOf) => Math.max(...samples.map((sample) => valueOf(sample) ?? 0));
-  const ceiling = top || roundUp(Math.max(...Object.values(lines).map(peak)) || 1);
-  const spanMs = last.at_unix_ms - first.at_unix_ms || 1;
-  // A sample without a value breaks the line; "h0" makes a dot of a value that stands alone.
-  const outline = (valueOf: ValueOf) =>
+  const { from_unix_ms: from, until_unix_ms: until, step_s } = timeline;
+  const time = timeIn(timeline);
+  const x = (unixMs: number): number => (100 * (unixMs - from)) / (until - from);
+  const peak = (valueOf: ValueOf<S>): S =>
+    samples.reduce((best, sample) => ((valueOf(sample) ?? 0) > (valueOf(best) ?? 0) ? sample : best));
+  const highest = Math.max(...Object.values(lines).map((valueOf) => valueOf(peak(valueOf)) ?? 0));
+  const ceiling = top && top >= highest ? top : roundUp(highest || 1, isBinary ? 2 : 10);
+  // A missing step or value breaks the line; "h0" makes a dot of a value that stands alone.
+  const outline = (valueOf: ValueOf<S>): string =>
     samples
       .map((sample, index) => {
         const [value, before] = [valueOf(sample), samples[index - 1]];
         if (value == null) return "";
-        const point = [
-          (100 * (sample.at_unix_ms - first.at_unix_ms)) / spanMs,
-          100 - (100 * value) / ceiling,
-        ];
-        return before && valueOf(before) != null ? `L${point}` : `M${point}h0`;
+        const point = [x(sample.at_unix_ms), 100 - (100 * value) / ceiling];
+        const continues =
+          before && valueOf(before) != null && sample.at_unix_ms - before.at_unix_ms <= 1000 * step_s;
+        return continues ? `L${point}` : `M${point}h0`;
       })
       .join("");
+  let free = -Infinity;
+  const marks = stepsOf(timeline.marks).map(({ unixMs, kinds }) => {
+    const letters = x(unixMs) >= free ? kinds.map((kind) => MARKS[kind].letter).join("") : "";
+    if (letters) free = x(unixMs) + LETTER_WIDTH * letters.length;
+    return (
+      <span
+        key={unixMs}
+        className="mark"
+        style={{ left: `${x(unixMs)}%` }}
+        title={`${time(unixMs)}: ${namesOf(kinds)}`}
+        data-letters={letters}
+      />
+    );
+  });
 
   return (
     <Panel title={title}>
@@ -47,25 +80,33 @@ export function Chart({ title, samples, lines, format, top }: Props) {
             <span key={value}>{format(value)}</span>
           ))}
         </div>
-        <svg viewBox="0 0 100 100" preserveAspectRatio="none">
-          <path className="rules" d="M0,0h100M0,50h100M0,100h100" />
-          {Object.values(lines).map((valueOf, index) => (
-            <path key={index} className={`line-${index}`} d={outline(valueOf)} />
-          ))}
-        </svg>
+        <div className="plot">
+          {marks}
+          <svg viewBox="0 0 100 100" preserveAspectRatio="none">
+            <path className="rules" d="M0,0h100M0,50h100M0,100h100" />
+            {Object.values(lines).map((valueOf, index) => (
+              <path key={index} className={`line-${index}`} d={outline(valueOf)} />
+            ))}
+          </svg>
+        </div>
         <div className="row spread">
-          {[first, last].map((sample, index) => (
-            <span key={index}>{new Date(sample.at_unix_ms).toLocaleTimeString()}</span>
+          {[from, (from + until) / 2, until].map((unixMs) => (
+            <span key={unixMs}>{time(unixMs)}</span>
           ))}
         </div>
       </div>
       <div>
         {Object.entries(lines).map(([name, valueOf], index) => {
-          const now = valueOf(last);
+          const [latest, best] = [valueOf(last), peak(valueOf)];
+          const most = valueOf(best);
           return (
             <p key={name}>
-              <span className={`swatch line-${index}`} /> {name}: {now == null ? NOTHING : format(now)}{" "}
-              <span className="subtle">(peak {format(peak(valueOf))})</span>
+              <span className={`swatch line-${index}`} /> {name}: {latest == null ? NOTHING : format(latest)}{" "}
+              {!!most && (
+                <span className="subtle">
+                  (peak {format(most)} at {time(best.at_unix_ms)})
+                </span>
+              )}
             </p>
           );
         })}
@@ -74,7 +115,7 @@ export function Chart({ title, samples, lines, format, top }: Props) {
   );
 }
 
-function roundUp(value: number) {
-  const step = 10 ** Math.floor(Math.log10(value));
+function roundUp(value: number, base: number): number {
+  const step = base ** Math.floor(Math.log(value) / Math.log(base));
   return Math.ceil(value / step) * step;
 }

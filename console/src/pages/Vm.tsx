@@ -1,10 +1,11 @@
-// One virtual machine: its usage, screen, serial line, devices and snapshots.
+// One virtual machine: its usage, screen, serial line, devices, history and snapshots.
 import type { ReactNode } from "react";
 import { path } from "../api/client";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Resource, Vm } from "../api/types";
 import { bytes, mebibytes, NOTHING } from "../format";
 import { Guest } from "../guest/Guest";
+import { VmHistory } from "../history/History";
 import { EventList } from "../parts/EventList";
 import { Loaded } from "../parts/Loaded";
 import { Facts, Page, Panel } from "../parts/Page";
@@ -37,9 +38,11 @@ function Details({ vm }: { vm: Vm }): ReactNode {
     <>
       <Summary vm={vm} usage={usage} />
       <PendingChanges vm={vm} />
-      <Panel title="Guest">
-        <Guest vm={vm} />
-      </Panel>
+      {!vm.template && (
+        <Panel title="Guest">
+          <Guest vm={vm} />
+        </Panel>
+      )}
       <Loaded from={resource}>
         {({ properties }) => (
           <>
@@ -48,6 +51,7 @@ function Details({ vm }: { vm: Vm }): ReactNode {
           </>
         )}
       </Loaded>
+      {!vm.template && <VmHistory vm={vm} />}
       <VmSnapshots vm={vm.name} />
       <Panel title="Latest events">
         <EventList limit={5} subject={vm.name} />

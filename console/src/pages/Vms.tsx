@@ -15,6 +15,9 @@ import { WorkloadActions } from "../parts/WorkloadActions";
 import { BatchActions } from "../vms/BatchActions";
 import { ImportVm } from "../vms/ImportVm";
 import { PendingMark } from "../vms/Pending";
+import { DeployAction } from "../vms/Templates";
+
+const stateOf = (vm: Vm): string => (vm.template ? "template" : vm.state);
 
 export function Vms({ cluster }: { cluster: Polled<Cluster> }): ReactNode {
   const vms = usePoll<Vm[]>("/v1/vms", EVERY_MS.list);
@@ -30,6 +33,9 @@ export function Vms({ cluster }: { cluster: Polled<Cluster> }): ReactNode {
         needs="administer"
         dialog={(opened) => <ImportVm {...opened} node={cluster.data?.node} />}
       />
+      <RoleButton variant="secondary" href="#/vm-ranking">
+        Ranking
+      </RoleButton>
     </div>
   );
   return (
@@ -46,15 +52,15 @@ export function Vms({ cluster }: { cluster: Polled<Cluster> }): ReactNode {
                 </Empty>
               }
               keyOf={({ name }) => name}
-              textsOf={(vm) => [vm.name, vm.state, vm.node, vm.group]}
+              textsOf={(vm) => [vm.name, stateOf(vm), vm.node, vm.group]}
               sortBy={{
                 Name: (vm) => vm.name,
-                State: (vm) => vm.state,
+                State: stateOf,
                 Node: (vm) => vm.node,
                 CPUs: (vm) => vm.running_cpus,
                 Memory: (vm) => vm.running_memory_mib,
               }}
-              selectionActions={(selected) => <BatchActions vms={selected.map(({ name }) => name)} />}
+              selectionActions={(selected) => <BatchActions selected={selected} />}
               columns={{
                 Name: ({ name }) => <a href={path`#/vms/${name}`}>{name}</a>,
                 State: (vm) => <StateOf it={vm} />,
@@ -71,7 +77,8 @@ export function Vms({ cluster }: { cluster: Polled<Cluster> }): ReactNode {
                     <PendingMark vm={vm} property="memory_mib" to={mebibytes(vm.memory_mib)} />
                   </>
                 ),
-                Actions: (vm) => <WorkloadActions kind="vms" it={vm} />,
+                Actions: (vm) =>
+                  vm.template ? <DeployAction template={vm} /> : <WorkloadActions kind="vms" it={vm} />,
               }}
             />
           )}

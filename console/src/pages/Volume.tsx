@@ -1,10 +1,11 @@
-// One volume: the mode of every node and its reason, and the last hour.
+// One volume: the mode of every node and its reason, its history and its space.
 import { path } from "../api/client";
 import { EVERY_MS, usePoll } from "../api/poll";
-import type { NodeMode, Sample, Volume } from "../api/types";
+import type { NodeMode, Volume } from "../api/types";
 import { Files } from "../files/Files";
-import { bytes, dateTime, NOTHING, number, sentence } from "../format";
-import { Chart } from "../parts/Chart";
+import { dateTime, NOTHING, sentence } from "../format";
+import { VolumeHistory } from "../history/History";
+import { SpaceUsage } from "../history/SpaceUsage";
 import { EventList } from "../parts/EventList";
 import { List } from "../parts/List";
 import { Loaded } from "../parts/Loaded";
@@ -62,6 +63,7 @@ export function VolumePage({ name }: { name: string }) {
               tabs={{
                 Status: <Status volume={volume} />,
                 Files: <Files volume={volume.name} root={volume.path} />,
+                Space: <SpaceUsage title="What takes the space" volumes={[volume]} />,
                 Subvolumes: <Subvolumes volume={volume} />,
                 Locks: (
                   <Restricted needs="administer">
@@ -85,7 +87,7 @@ function Status({ volume }: { volume: Volume }) {
       <Panel title="I/O mode per node">
         <Modes modes={volume.modes} />
       </Panel>
-      <History of={volume} />
+      <VolumeHistory volume={volume} />
       <Panel title="Latest events">
         <EventList limit={5} subject={volume.name} />
       </Panel>
@@ -108,36 +110,5 @@ function Modes({ modes }: { modes: NodeMode[] }) {
         Since: ({ since_unix_ms }) => dateTime(since_unix_ms),
       }}
     />
-  );
-}
-
-function History({ of }: { of: Volume }) {
-  const history = usePoll<Sample[]>(path`/v1/volumes/${of.name}/history`, EVERY_MS.rarely);
-  return (
-    <Loaded from={history}>
-      {(samples) => (
-        <div className="tiles wide">
-          <Chart
-            title="IOPS"
-            samples={samples}
-            format={number}
-            lines={{ Reads: (sample) => sample.reads_per_s, Writes: (sample) => sample.writes_per_s }}
-          />
-          <Chart
-            title="Latency"
-            samples={samples}
-            format={(ms) => `${number(ms)} ms`}
-            lines={{ Reads: (sample) => sample.read_latency_ms, Writes: (sample) => sample.write_latency_ms }}
-          />
-          <Chart
-            title="Space"
-            samples={samples}
-            format={bytes}
-            top={of.size_bytes}
-            lines={{ Used: (sample) => sample.used_bytes }}
-          />
-        </div>
-      )}
-    </Loaded>
   );
 }

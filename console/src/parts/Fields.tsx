@@ -5,6 +5,7 @@ import {
   FormHelperText,
   HelperText,
   HelperTextItem,
+  TextArea,
   TextInput,
   type TextInputProps,
 } from "@patternfly/react-core";
@@ -66,6 +67,31 @@ export function TextField({ label, error, help, onChange, ...input }: TextProps)
           {error ?? help}
         </Help>
       )}
+    </FormGroup>
+  );
+}
+
+export function LinesField({
+  label,
+  help,
+  value,
+  rows,
+  onChange,
+}: FieldProps<string> & { rows: number }): ReactNode {
+  const id = useId();
+  return (
+    <FormGroup label={label} fieldId={id}>
+      <TextArea
+        id={id}
+        value={value}
+        rows={rows}
+        resizeOrientation="vertical"
+        autoComplete="off"
+        spellCheck={false}
+        aria-describedby={`${id}-help`}
+        onChange={(_, to) => onChange(to)}
+      />
+      <Help id={`${id}-help`}>{help}</Help>
     </FormGroup>
   );
 }

@@ -68,13 +68,18 @@ export function Facts({ of }: { of: Record<string, ReactNode> }) {
   );
 }
 
-export type ActionProps = { verb: string; on: string } & RoleButtonProps;
+export type ActionProps = {
+  verb: string;
+  on: string;
+  /** The button's text, if the verb alone is unclear. */
+  text?: string;
+} & RoleButtonProps;
 
 /** A button whose name for screen readers tells what it acts on, since every row has one like it. */
-export function Action({ verb, on, ...rest }: ActionProps) {
+export function Action({ verb, on, text, ...rest }: ActionProps) {
   return (
-    <RoleButton variant="secondary" size="sm" aria-label={`${verb} ${on}`} {...rest}>
-      {verb}
+    <RoleButton variant="secondary" size="sm" aria-label={text ?? `${verb} ${on}`} {...rest}>
+      {text ?? verb}
     </RoleButton>
   );
 }

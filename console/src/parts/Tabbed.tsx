@@ -6,13 +6,15 @@ interface Props {
   label: string;
   /** The content for each title. */
   tabs: Record<string, ReactNode>;
-  /** A title in lower case. Anything else selects the first tab. */
+  /** A title in lower case, with dashes for spaces. Anything else selects the first tab. */
   selected?: string;
   onSelect: (key: string) => void;
 }
 
+const keyOf = (title: string): string => title.toLowerCase().replaceAll(" ", "-");
+
 export function Tabbed({ label, tabs, selected, onSelect }: Props): ReactNode {
-  const keys = Object.keys(tabs).map((title) => title.toLowerCase());
+  const keys = Object.keys(tabs).map(keyOf);
   return (
     <Tabs
       tabListAriaLabel={label}
@@ -21,7 +23,7 @@ export function Tabbed({ label, tabs, selected, onSelect }: Props): ReactNode {
       onSelect={(_, key) => onSelect(String(key))}
     >
       {Object.entries(tabs).map(([title, content]) => (
-        <Tab key={title} eventKey={title.toLowerCase()} title={<TabTitleText>{title}</TabTitleText>}>
+        <Tab key={title} eventKey={keyOf(title)} title={<TabTitleText>{title}</TabTitleText>}>
           <div className="stack">{content}</div>
         </Tab>
       ))}

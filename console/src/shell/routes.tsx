@@ -8,6 +8,7 @@ import { Group } from "../groups/Group";
 import { Resource } from "../groups/Resource";
 import { Type } from "../groups/Type";
 import { Types } from "../groups/Types";
+import { RankingPage } from "../history/Ranking";
 import { Events } from "../pages/Events";
 import { Groups } from "../pages/Groups";
 import { JoinNode } from "../pages/JoinNode";
@@ -40,6 +41,7 @@ export const SECTIONS: Section[] = [
   { at: "schedules", under: "snapshots", All: SchedulesPage, One: SchedulesPage },
   { at: "nodes", label: "Nodes", All: Nodes },
   { at: "vms", label: "Virtual machines", All: Vms, One: VmPage },
+  { at: "vm-ranking", under: "vms", All: () => <RankingPage />, One: RankingPage },
   { at: "groups", label: "Groups", All: Groups, One: Group },
   { at: "resources", under: "groups", All: Groups, One: Resource },
   { at: "types", under: "groups", All: Types, One: Type },

@@ -10,9 +10,11 @@ import { CountFields, countsOf, type CountTexts, textsOfCounts } from "../backup
 import { PathsField } from "../files/PathsField";
 import { Collapsed } from "../forms/Collapsed";
 import { wholeNumber } from "../forms/numbers";
+import { mapOf, type Pair, PairRows } from "../forms/PairRows";
 import { type Option, SelectField } from "../forms/SelectField";
 import { Dialog, type Opened } from "../parts/Dialog";
 import { binder, TextField } from "../parts/Fields";
+import { namesIn } from "../vms/names";
 import { interval } from "./interval";
 import { NAME_HELP } from "./names";
 
@@ -55,6 +57,7 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
   const [periods, setPeriods] = useState(textsOfCounts(before));
   const [replicas, setReplicas] = useState(textsOfCounts(before?.keep_replicas));
   const [backups, setBackups] = useState(textsOfCounts(before?.keep_backups));
+  const [mapping, setMapping] = useState<Pair[]>(Object.entries(before?.map_volumes ?? {}));
   const bind = (key: keyof Texts) => binder(texts, setTexts)(key, "");
   const canBackUp = Boolean(contents) && contents !== PROXMOX;
   const isHidden = (key: keyof Texts): boolean => !canBackUp && key === "backup_to";
@@ -72,7 +75,7 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
       : ({
           "": { paths: paths.filter(Boolean) },
           [ALL]: { all_vms: true },
-          [SEVERAL]: { vms: texts.vms.split(/[\s,]+/).filter(Boolean) },
+          [SEVERAL]: { vms: namesIn(texts.vms) },
         }[contents] ?? { vm: contents });
   function separate(
     target: keyof Texts,
@@ -81,6 +84,11 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
   ): Spec["keep_backups"] {
     const counts = text(target) ? countsOf(own) : undefined;
     return counts && { ...counts, time_zone: earlier?.time_zone ?? null };
+  }
+  const canMap = canBackUp && Boolean(text("replicate_to"));
+  function mappedVolumes(): Spec["map_volumes"] {
+    const map = canMap ? mapOf(mapping) : {};
+    return Object.keys(map).length > 0 ? map : undefined;
   }
   const spec = (): Spec => ({
     ...selection(),
@@ -91,6 +99,7 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
     keep_backups: separate("backup_to", backups, before?.keep_backups),
     time_zone: text("time_zone"),
     replicate_to: text("replicate_to"),
+    map_volumes: mappedVolumes(),
     backup_to: text("backup_to"),
     ...(text("backup_to") && { full_every: count("full_every") }),
     ...((text("backup_to") || text("replicate_to")) && {
@@ -101,7 +110,7 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
   const [initial] = useState(spec);
   function edit(): object {
     const patch = changedFields(initial, spec());
-    // Lists and separate counts are replaced as a whole.
+    // Lists, maps and separate counts are replaced as a whole.
     const replacesParts = Object.values(patch).some((value) => value && typeof value === "object");
     return new Conditional(patch, replacesParts ? revision : undefined);
   }
@@ -176,6 +185,16 @@ export function ScheduleDialog({ schedule, ...opened }: Opened & { schedule?: Sc
           help="Optional: another volume, or HOST:VOLUME in a cluster that every node reaches with SSH."
           {...bind("replicate_to")}
         />
+        {canMap && (
+          <PairRows
+            label="Volume mapping"
+            item="mapping"
+            help="Optional: the files on these volumes are replicated to other volumes of the same destination."
+            sides={["Source volume", "Destination volume"]}
+            value={mapping}
+            onChange={setMapping}
+          />
+        )}
         {canBackUp && (
           <TextField
             label="Back up to"

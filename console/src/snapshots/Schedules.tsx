@@ -93,7 +93,16 @@ export function Schedules(): ReactNode {
 function replicationOf({ spec, replicated_unix_ms, replication_error }: Schedule): ReactNode {
   if (!spec.replicate_to) return NOTHING;
   const state = replicated_unix_ms ? `the snapshot of ${dateTime(replicated_unix_ms)}` : "no snapshot yet";
-  return <Outcome text={`${spec.replicate_to} has ${state}`} error={replication_error} />;
+  return (
+    <>
+      <Outcome text={`${spec.replicate_to} has ${state}`} error={replication_error} />
+      {Object.entries(spec.map_volumes ?? {}).map(([from, to]) => (
+        <p key={from} className="subtle">
+          {from} is mapped to {to}
+        </p>
+      ))}
+    </>
+  );
 }
 
 function Outcome({ text, error }: { text: string; error?: string | null }): ReactNode {

@@ -1,4 +1,4 @@
-// The snapshots of all volumes, their schedules, and backups. Each tab has its own address.
+// The snapshots of all volumes, their schedules, backups and site recovery. Each tab has its own address.
 import type { ReactNode } from "react";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Snapshots } from "../api/types";
@@ -10,6 +10,7 @@ import { Loaded } from "../parts/Loaded";
 import { Page, Panel } from "../parts/Page";
 import { Restricted } from "../parts/Role";
 import { Tabbed } from "../parts/Tabbed";
+import { SiteRecovery } from "../sites/SiteRecovery";
 import { NewSnapshot } from "./NewSnapshot";
 import { Schedules } from "./Schedules";
 import { SnapshotList } from "./SnapshotList";
@@ -31,6 +32,7 @@ export function SnapshotsPage({ name }: { name?: string }): ReactNode {
               <Backups />
             </Restricted>
           ),
+          "Site recovery": <SiteRecovery />,
         }}
       />
     </Page>

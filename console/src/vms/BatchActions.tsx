@@ -2,7 +2,7 @@
 import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { submit } from "../api/orders";
-import type { Schemas } from "../api/types";
+import type { Schemas, Vm } from "../api/types";
 import { Choice, Dialog, DialogAction, type Opened, useTargets } from "../parts/Dialog";
 import { TextField } from "../parts/Fields";
 import { NAME_HELP } from "../snapshots/names";
@@ -17,20 +17,25 @@ const VERBS: [BatchAction, string][] = [
   ["snapshot", "Snapshot"],
 ];
 
-export function BatchActions({ vms }: { vms: string[] }): ReactNode {
-  const on = vms.length === 1 ? "1 VM" : `${vms.length} VMs`;
+const counted = (count: number): string => (count === 1 ? "1 VM" : `${count} VMs`);
+
+export function BatchActions({ selected }: { selected: Vm[] }): ReactNode {
   return (
     <>
-      <span role="status">{on} selected</span>
-      {VERBS.map(([action, verb]) => (
-        <DialogAction
-          key={action}
-          verb={verb}
-          on={on}
-          needs="operate"
-          dialog={(opened) => <BatchDialog {...opened} action={action} vms={vms} />}
-        />
-      ))}
+      <span role="status">{counted(selected.length)} selected</span>
+      {VERBS.map(([action, verb]) => {
+        const vms = selected.filter((vm) => !vm.template || action === "snapshot").map(({ name }) => name);
+        return (
+          <DialogAction
+            key={action}
+            verb={verb}
+            on={counted(vms.length)}
+            needs="operate"
+            unavailable={vms.length === 0 && "Templates do not run."}
+            dialog={(opened) => <BatchDialog {...opened} action={action} vms={vms} />}
+          />
+        );
+      })}
     </>
   );
 }

@@ -55,7 +55,11 @@ export function Disks({ vm, properties, usage }: Props): ReactNode {
   const polled = usePoll<VmDisk[]>(path`/v1/vms/${vm.name}/disks`, devicesEveryMs(vm));
   const disks = polled.data ?? [];
   const unavailable = disks.some((disk) => disk.moving_to) && "Wait for the disk move, or cancel it.";
-  const adding = { on: `to ${vm.name}`, needs: "administer", unavailable } as const;
+  const adding = {
+    on: `to ${vm.name}`,
+    needs: "administer",
+    unavailable: vm.template ? "Convert the template to a VM first." : unavailable,
+  } as const;
   const next = isLibvirt(vm)
     ? `disk${disks.filter(({ kind }) => kind === "disk").length}`
     : nextDevice(vm, properties, "disk");

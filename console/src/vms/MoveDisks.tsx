@@ -21,7 +21,7 @@ interface Props extends Opened {
   children: ReactNode;
 }
 
-const destinations = (volume: Volume): Option[] => [
+export const destinations = (volume: Volume): Option[] => [
   [currentName(volume), volumeTitle(volume)],
   ...(volume.subvolumes ?? []).map((name): Option => [name, `${name} (on ${currentName(volume)})`]),
 ];

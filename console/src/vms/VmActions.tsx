@@ -14,6 +14,7 @@ import { EditVm } from "./EditVm";
 import { RebootVm } from "./RebootVm";
 import { RenameVm } from "./RenameVm";
 import { ResizeVm } from "./ResizeVm";
+import { ConvertAction, DeployAction } from "./Templates";
 
 /** The VM's page no longer exists once `removal` has succeeded. */
 async function leaveAfter(removal: Promise<unknown>): Promise<void> {
@@ -28,7 +29,7 @@ export function VmActions({ vm }: { vm: Vm }): ReactNode {
   const toggle = vm.state === "paused" ? "Resume" : "Pause";
   return (
     <div className="row">
-      <WorkloadActions kind="vms" it={vm} />
+      {vm.template ? <DeployAction template={vm} /> : <WorkloadActions kind="vms" it={vm} />}
       {vm.saved && (
         <ConfirmAction
           verb="Discard saved state"
@@ -93,7 +94,11 @@ export function VmActions({ vm }: { vm: Vm }): ReactNode {
         needs="administer"
         dialog={(opened) => <CloneVm {...opened} vm={name} />}
       />
-      {isLibvirt(vm) && (
+      <ConvertAction
+        vm={vm}
+        unavailable={unlessStopped || (!!vm.saved && "Start it and shut it down first.")}
+      />
+      {isLibvirt(vm) && !vm.template && (
         <ConfirmAction
           verb="Export"
           on={`${name} to libvirt`}
@@ -118,19 +123,25 @@ export function VmActions({ vm }: { vm: Vm }): ReactNode {
         needs="administer"
         isDanger
         unavailable={unlessStopped}
-        dialog={(opened) => <RemoveVm {...opened} vm={name} />}
+        dialog={(opened) => <RemoveVm {...opened} vm={name} isTemplate={!!vm.template} />}
       />
     </div>
   );
 }
 
-function RemoveVm({ vm, ...opened }: Opened & { vm: string }): ReactNode {
+function RemoveVm({ vm, isTemplate, ...opened }: Opened & { vm: string; isTemplate: boolean }): ReactNode {
   const [withDisks, setWithDisks] = useState(false);
   const remove = (title: string): Promise<void> =>
     leaveAfter(complete(title, "DELETE", path`/v1/vms/${vm}` + query({ disks: withDisks || undefined })));
   return (
-    <Dialog {...opened} isDanger onConfirm={remove}>
+    <Dialog {...opened} isDanger isDisabled={isTemplate && !withDisks} onConfirm={remove}>
       <p>The configuration of {vm} is deleted. Its snapshots are kept.</p>
+      {isTemplate && (
+        <p>
+          A template is removed only with its disks. To keep them, convert it to a VM first. The VMs that were
+          deployed from it do not change.
+        </p>
+      )}
       <CheckField
         label="Also delete its disks"
         help="Deletes its writable disks, its firmware and TPM state and its saved memory. This cannot be undone."

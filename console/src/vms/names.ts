@@ -14,3 +14,6 @@ export function useNameError(name: string): string | undefined {
   if (vms.some((vm) => vm.name === name)) return "A VM has this name.";
   return groups.some((group) => group.name === name) ? "A group has this name." : undefined;
 }
+
+/** The names in a list that the user has typed. */
+export const namesIn = (text: string): string[] => text.split(/[\s,]+/).filter(Boolean);

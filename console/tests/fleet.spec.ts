@@ -1,0 +1,198 @@
+// Templates, history and site recovery. The API's replies are made up, so these need no lab.
+import { expect, type Locator, type Page } from "@playwright/test";
+import type { FailoverStep, Schemas, Timeline } from "../src/api/types";
+import { button, checkAxe, confirm, dialog, expectRefusal, go, row, tab, test } from "./browser";
+import { many, open, sentTo, vm, volume } from "./simulation";
+
+test.use({ timezoneId: "UTC" });
+
+const DONE = { changed: true };
+const MINUTE_MS = 60_000;
+const START = Date.UTC(2027, 0, 8, 2);
+
+const field = (page: Page, name: string): Locator => page.getByRole("textbox", { name, exact: true });
+const confirmed = (page: Page, verb: string): Promise<unknown[]> => sentTo(page, () => confirm(page, verb));
+const rates = (load: number): Schemas["VmRates"] => ({
+  cpus: load / 10,
+  memory_bytes: 2 ** 30,
+  received_bytes_per_s: 1024 * load,
+  sent_bytes_per_s: 512 * load,
+  reads_per_s: load,
+  writes_per_s: 20 * load,
+  read_bytes_per_s: 4096 * load,
+  written_bytes_per_s: 81920 * load,
+  write_latency_ms: load / 4,
+});
+
+test("a VM becomes a template, which is deployed and never started", async ({ page }) => {
+  const answers = await open(page, "none");
+  const stopped = { ...vm(1), state: "stopped", node: null };
+  Object.assign(answers, {
+    vms: [{ ...stopped, template: true }, vm(2)],
+    "vms/vm1": stopped,
+    "vms/vm1/clone": DONE,
+    "vms/vm1/template": DONE,
+    "vms/vm1/deployments": DONE,
+  });
+  await go(page, "vms/vm1");
+  await button(page, "Clone vm1").click();
+  await field(page, "Name of the new VM").fill("base");
+  await page.getByLabel("Create it as a template").check();
+  expect(await confirmed(page, "Clone")).toEqual(["POST vms/vm1/clone", { name: "base", template: true }]);
+  await button(page, "Convert to template").click();
+  expect(await confirmed(page, "Convert")).toEqual(["PUT vms/vm1/template", { template: true }]);
+  answers["vms/vm1"] = { ...stopped, template: true };
+  await button(page, "Convert to VM").click();
+  await expect(page.getByLabel("Start vm1")).toHaveCount(0);
+  expect(await confirmed(page, "Convert")).toEqual(["PUT vms/vm1/template", { template: false }]);
+
+  await go(page, "vms");
+  await expect(row(page, "virtual machines", "vm1")).toContainText("template");
+  await page.getByLabel("Select all 2").check();
+  await expect(button(page, "Start 1 VM")).toBeEnabled();
+  await button(page, "Deploy VMs from vm1").click();
+  await page.getByRole("combobox", { name: "Network" }).selectOption("custom");
+  await field(page, "Network configuration").fill("not sent, because it is hidden");
+  await page.getByRole("combobox", { name: "Network" }).selectOption("static");
+  await button(page, "Advanced").click();
+  const user_data = "#cloud-config\nruncmd:\n  - true\n";
+  const typed = { Names: "web, db", Count: "x", "First address": "10.0.0.11/24", "User data": user_data };
+  for (const [name, text] of Object.entries(typed)) await field(page, name).fill(text);
+  await expectRefusal(page, "Deploy", "whole number");
+  await field(page, "Count").fill("2");
+  expect(await confirmed(page, "Deploy")).toEqual([
+    "POST vms/vm1/deployments",
+    { vms: ["web", "db"], count: 2, address: "10.0.0.11/24", user_data, start: false },
+  ]);
+});
+
+test("the ranking leads to a history with its peak, gap and marks, and space is measured on request", async ({
+  page,
+}) => {
+  const answers = await open(page, "none");
+  const at = (minute: number): number => START + minute * MINUTE_MS;
+  const timeline: Timeline = {
+    from_unix_ms: START,
+    until_unix_ms: at(61),
+    step_s: 60,
+    marks: [
+      { at_unix_ms: at(20), kind: "snapshot" },
+      { at_unix_ms: at(20), kind: "backup" },
+      { at_unix_ms: at(45), kind: "migration" },
+    ],
+    silent_nodes: ["n3"],
+  };
+  const samples = many(60, (minute) => ({ at_unix_ms: at(minute), rates: rates(minute === 21 ? 19 : 2) }));
+  const space: Schemas["VolumeSpace"] = {
+    volume: "Volume1",
+    size_bytes: 8192,
+    used_bytes: 4096,
+    own_bytes: 1024,
+    shared_bytes: 1024,
+    snapshot_bytes: 2048,
+    other_bytes: 0,
+    vms: [{ vm: "vm1", own_bytes: 1024, shared_bytes: 1024 }],
+  };
+  Object.assign(answers, {
+    volumes: many(3, volume),
+    "vm-ranking": {
+      vms: [{ vm: "vm1", rates: rates(2), peak: 399, peak_unix_ms: at(21) }],
+      silent_nodes: [],
+    },
+    "vms/vm1": vm(1),
+    "vms/vm1/metrics": { timeline, samples: [...samples.slice(0, 30), ...samples.slice(35)] },
+    "volumes/Volume1/space": space,
+    "volumes/Volume2/space": space,
+  });
+  const asked: string[] = [];
+  page.on("request", (request) => asked.push(request.url().split("/v1/")[1] ?? ""));
+
+  await go(page, "vm-ranking/space");
+  await expect(button(page, "Measure the space")).toBeVisible();
+  expect(asked).not.toContain("volumes/Volume1/space");
+  await button(page, "Measure the space").click();
+  await expect(row(page, "virtual machines", "vm1")).toContainText("2 KiB2 KiBVolume1, Volume2");
+  await expect(page.getByText("Volume3 was not measured")).toBeVisible();
+
+  await tab(page, "Load").click();
+  await page.getByLabel("Rank by").selectOption("iops");
+  await button(page, "Day").click();
+  await expect(row(page, "virtual machines", "vm1")).toContainText(/399.*02:21/);
+  await expect.poll(() => asked).toContain("vm-ranking?sort=iops&last_s=86400");
+
+  await page.getByRole("link", { name: "vm1" }).click();
+  await expect(page.getByText("Busy: 20% (peak 190% at 02:21)")).toBeVisible();
+  await expect(page.getByText("recorded by n3 is missing")).toBeVisible();
+  await expect(page.locator("path.line-0").first()).toHaveAttribute("d", /^M[^M]+M[^M]+$/);
+  await button(page, "List of marked events").click();
+  await expect(row(page, "marked events", "02:20")).toContainText("Snapshot, Backup");
+  await checkAxe(page);
+  await page.getByLabel("Migration (M)").uncheck();
+  await expect(page.locator(".plot").first().locator(".mark")).toHaveAttribute("data-letters", "SB");
+  await button(page, "Week").click();
+  await expect.poll(() => asked).toContain("vms/vm1/metrics?last_s=604800");
+});
+
+test("a site is previewed, mapped, tested, failed over and failed back", async ({ page }) => {
+  const answers = await open(page, "none");
+  const step = { start_after: [], volumes: ["Volume1"], bridges: ["br1"], priority: 2000 };
+  const plan: FailoverStep[] = [
+    { ...step, vm: "db", action: "start", replica: "db@r1", replica_unix_ms: Date.now() - 5.2 * MINUTE_MS },
+    { ...step, vm: "web", action: "no-replica", start_after: ["db"], volumes: [], bridges: [] },
+  ];
+  Object.assign(answers, { "failover-plan": plan, "site-map": { bridges: { br0: "br1" }, paths: {} } });
+  for (const name of ["failovers", "tests", "failbacks", "reclaims"]) answers[`site-${name}`] = DONE;
+  await go(page, "snapshots/site-recovery");
+  await expect(row(page, "start order", "db@r1")).toContainText("5 min");
+  await expect(page.getByText("No replica of web")).toBeVisible();
+  await checkAxe(page);
+
+  await button(page, "Edit the site map").click();
+  await button(page, "Add path").click();
+  await field(page, "At the other site, path 1").fill("/a");
+  await expectRefusal(page, "Save", "incomplete");
+  await field(page, "Here, path 1").fill("/b");
+  const map = { bridges: { br0: "br1" }, paths: { "/a": "/b" } };
+  expect(await confirmed(page, "Save")).toEqual(["PUT site-map", map]);
+
+  const all = { vms: [], trust: false };
+  await button(page, "Fail over to this site").click();
+  await field(page, "Isolated network").fill("br9");
+  expect(await confirmed(page, "Test")).toEqual([
+    "POST site-failovers",
+    { ...all, test: true, network: "br9" },
+  ]);
+  await button(page, "Remove test VMs").click();
+  expect(await confirmed(page, "Remove test")).toEqual(["DELETE site-tests", null]);
+  await button(page, "Fail over to this site").click();
+  await field(page, "Isolated network").fill("br9");
+  await page.getByLabel("Only a test").uncheck();
+  await expect(dialog(page)).toContainText("starts 1 of 2 VMs");
+  await page.getByLabel("although the other site runs").check();
+  expect(await confirmed(page, "Fail over")).toEqual([
+    "POST site-failovers",
+    { ...all, test: false, force: true },
+  ]);
+  await button(page, "Fail back to the first site").click();
+  await field(page, "First site").fill("first");
+  expect(await confirmed(page, "Fail back")).toEqual(["POST site-failbacks", { ...all, to: "first" }]);
+  await button(page, "Reclaim VMs from the other site").click();
+  await field(page, "VMs").fill("db");
+  expect(await confirmed(page, "Reclaim")).toEqual(["POST site-reclaims", { vms: ["db"] }]);
+});
+
+test("an edit of a schedule keeps, changes or clears its volume mapping", async ({ page }) => {
+  const answers = await open(page, "none");
+  const spec = { all_vms: true, every_s: 600, keep: 3, replicate_to: "far:A", map_volumes: { Volume2: "B" } };
+  Object.assign(answers, { "snapshot-schedules": [{ name: "all", spec }], "snapshot-schedules/all": DONE });
+  await go(page, "schedules");
+  for (const [edit, patch] of [
+    [() => page.getByLabel("Snapshots to keep").fill("4"), { keep: 4 }],
+    [() => field(page, "Destination volume, mapping 1").fill("C"), { map_volumes: { Volume2: "C" } }],
+    [() => button(page, "Remove mapping 1").click(), { map_volumes: null }],
+  ] as const) {
+    await button(page, "Edit all").click();
+    await edit();
+    expect((await confirmed(page, "Save"))[1]).toEqual(patch);
+  }
+});
