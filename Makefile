@@ -17,7 +17,7 @@ CARGO_TEST := $(CARGO) test $(if $(SUDO),--config 'target."cfg(unix)".runner="$(
 DOMAIN_TEST := $(CARGO) test --config 'target."cfg(unix)".runner="$(SUDO) $(CURDIR)/scripts/with-winbind-nss.sh"'
 
 .PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers bench-guests
-.PHONY: bench-copies bench-redirected bench-workloads bench-files bench-size test-guest-image test-recipes test-templates test-repeats test-release lab-deps lab-build
+.PHONY: bench-copies bench-fleet bench-redirected bench-workloads bench-files bench-size test-guest-image test-recipes test-templates test-repeats test-release lab-deps lab-build
 .PHONY: check test test-long suites test-build test-programs test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-operations test-backups test-outages test-vm test-hosts test-hosts-again test-trouble test-upgrade test-proxmox fuzz
 
 help:
@@ -254,7 +254,7 @@ suites:
 	@$(RUN_TESTS) $(foreach suite,$(SUITES),$(PARTS_$(suite)))
 
 RELEASE_TARGETS := check test test-long test-repeats fuzz test-console test-upgrade test-services test-disk-moves test-operations test-backups test-proxmox \
-	test-outages test-snapshots test-guest-image test-soak test-trouble test-vm test-hosts
+	test-outages test-snapshots test-guest-image test-templates test-recipes test-soak test-trouble test-vm test-hosts
 
 test-release:
 	@scripts/test-release.sh $(RELEASE_TARGETS)
@@ -328,7 +328,7 @@ test-outages: lab-deps test-build
 
 test-backups: lab-deps build
 	@scripts/deps.sh unit snapshots backups
-	$(LAB_TEST) backups::
+	$(LAB_TEST) backups:: fleet:: sites::
 
 test-operations: lab-deps test-build
 	@scripts/deps.sh long

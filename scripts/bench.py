@@ -17,6 +17,7 @@ SUITES: dict[str, list[str]] = {
     "balancer": [],
     "copies": ["with-xfs.sh"],
     "files": ["with-xfs.sh", "with-glusterfs.sh"],
+    "fleet": [],
     "io": ["with-xfs.sh"],
     "peers": ["with-xfs.sh", "with-glusterfs.sh"],
     "redirected": [],

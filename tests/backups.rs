@@ -1,4 +1,4 @@
-//! Backups, schedules for all VMs, and the second site. The shell functions are in `backups/scenarios.sh`.
+//! Backups, and schedules for all VMs. The shell functions are in `backups/scenarios.sh`.
 
 use super::snapshot_guest::{DEADLINE, add_database, last_report, transactions};
 use anyhow::{Context as _, Result, ensure};
@@ -7,18 +7,19 @@ use csv_tests::lab::Lab;
 use csv_tests::lab_setup::Setup;
 use csv_tests::membership::{kill_csvd, start_csvd, wait_state};
 use csv_tests::vm_disks::{SECOND_LUN, add_second_volume};
-use csv_tests::wait;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use csv_tests::{slow_guest, wait};
 
 const BACKUPS: usize = 30;
+const SCENARIOS: [&str; 3] = [
+    include_str!("backups/scenarios.sh"),
+    include_str!("backups/sites.sh"),
+    include_str!("backups/fleet.sh"),
+];
 
 pub(crate) fn up(setup: Setup) -> Result<Lab> {
     let lab = Lab::start(setup.env("CSV_RHS_TEST_TYPES", "1", "the test holds an operation at a step"))?;
-    std::fs::copy(
-        concat!(env!("CARGO_MANIFEST_DIR"), "/backups/scenarios.sh"),
-        lab.dir().join("scenarios.sh"),
-    )?;
+    std::fs::write(lab.dir().join("scenarios.sh"), SCENARIOS.concat())?;
+    std::fs::write(lab.dir().join("guest"), slow_guest::image(lab.dir(), 0)?)?;
     Ok(lab)
 }
 
@@ -28,7 +29,7 @@ pub(crate) fn sh(lab: &Lab, node: &str, commands: &str) -> Result<String> {
 }
 
 /// Kills the csvd of n1 when `command` has done the work of a step, and waits until all tasks have ended.
-fn crash_at(lab: &Lab, point: &str, command: &str) -> Result<()> {
+pub(crate) fn crash_at(lab: &Lab, point: &str, command: &str) -> Result<()> {
     sh(
         lab,
         "n1",
@@ -137,121 +138,4 @@ fn every_backup_of_a_database_restores_on_a_new_cluster() -> Result<()> {
         ensure!(found >= before, "backup {name} has lost committed transactions");
     }
     new.finish().and(lab.finish())
-}
-
-/// Writes an `ssh` into `dir` that reaches each lab under the host name `site1` or `site2`. sshd runs there behind a Unix socket, so
-/// no port is opened.
-fn connect(dir: &Path, labs: [&Lab; 2]) -> Result<()> {
-    let at = dir.display();
-    let programs = labs[0].csvctl().parent().context("csvctl has no directory")?.display();
-    let server = format!(
-        "HostKey {at}/key\nAuthorizedKeysFile {at}/key.pub\nStrictModes no\nUsePAM yes\nSetEnv PATH={programs}:/usr/bin:/bin\n"
-    );
-    let host = |number| format!("Host site{number}\nProxyCommand socat - UNIX-CONNECT:{at}/site{number}\n");
-    let client = format!(
-        "IdentityFile {at}/key\nUserKnownHostsFile {at}/known\nStrictHostKeyChecking accept-new\nLogLevel error\n"
-    );
-    std::fs::write(dir.join("sshd_config"), server)?;
-    std::fs::write(dir.join("config"), client + &String::from_iter([1, 2].map(host)))?;
-    std::fs::write(dir.join("ssh"), format!("#!/bin/sh\nexec /usr/bin/ssh -F {at}/config \"$@\"\n"))?;
-    std::fs::set_permissions(dir.join("ssh"), PermissionsExt::from_mode(0o755))?;
-    labs[0].sh("n1", &format!("ssh-keygen -q -t ed25519 -N '' -f {at}/key"))?;
-    for (number, lab) in (1..).zip(labs) {
-        let (socket, sshd) = (format!("{at}/site{number}"), format!("/usr/sbin/sshd -i -f {at}/sshd_config"));
-        let listen =
-            format!("setsid -f socat UNIX-LISTEN:{socket},fork EXEC:'{sshd}' </dev/null >/dev/null 2>&1");
-        lab.sh("n1", &format!("mkdir -p /run/sshd; {listen}; until test -S {socket}; do sleep 0.1; done"))?;
-    }
-    Ok(())
-}
-
-/// Also returns the directory of the `ssh` that connects them.
-fn two_sites(replica_volume: &str) -> Result<(tempfile::TempDir, Lab, Lab)> {
-    ["sshd", "socat"].into_iter().for_each(csv_test_support::unless_installed);
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
-    let path = format!("{}:{}", dir.path().display(), std::env::var("PATH")?);
-    let site = |name, volume| {
-        up(Setup::new(name, &["--nodes", "1", "--size", "1G", "--volume", volume])
-            .without_quarantine("csvd is killed")
-            .env("PATH", &path, "ssh needs its configuration"))
-    };
-    let (one, two) = (site("first", "Volume1")?, site("second", replica_volume)?);
-    connect(dir.path(), [&one, &two])?;
-    Ok((dir, one, two))
-}
-
-#[test]
-#[ignore = "needs sshd: make test-backups"]
-fn a_failover_starts_what_ran_and_in_its_order() -> Result<()> {
-    let (dir, one, two) = two_sites("Replica")?;
-    let run = |lab: &Lab, commands: &str| {
-        sh(lab, "n1", &format!("PATH={}:$PATH; {commands}", dir.path().display()))
-    };
-    run(&one, "a_fleet_is_replicated")?;
-    run(&two, "within 90 is_planned 'template:create db:start app:start retired:start late:no-replica'")?;
-    run(&one, "csvctl vm stop retired --kill; csvctl vm remove retired --disks")?;
-    run(&two, "within 30 is_planned 'template:create db:start app:start retired:removed late:no-replica'")?;
-    one.finish()?;
-    run(&two, "the_fleet_fails_over")?;
-    two.finish()
-}
-
-#[test]
-#[ignore = "needs sshd: make test-backups"]
-fn a_site_fails_over_and_back() -> Result<()> {
-    let (dir, one, two) = two_sites("Volume1")?;
-    let run = |lab: &Lab, commands: &str| {
-        sh(lab, "n1", &format!("PATH={}:$PATH; {commands}", dir.path().display()))
-    };
-    let state = "md5sum <$V/web.img; hardware";
-    let guest =
-        run(&one, &format!("put $V/web.img 1 512; add web $V/web.img --set nic=user --start >&2; {state}"))?;
-    run(
-        &one,
-        "csvctl snapshot schedule set dr --all-vms --every 10s --keep 2 --replicate-to site2:Volume1 --verify-every 1h; within 60 has_replica",
-    )?;
-    run(
-        &two,
-        "csvctl site failover --volume Volume1 --test; equal $(csvctl api GET /v1/vms/web-test/nics | jq length) 0; csvctl vm stop web-test; csvctl vm remove web-test --disks",
-    )?;
-
-    // The first site is not lost, but comes back with its schedule.
-    crash_at(&two, "recover-vm.start", "csvctl site failover --volume Volume1")?;
-    ensure!(
-        run(&two, &format!("within 60 csvctl vm control web status >&2; {state}"))? == guest,
-        "the second site runs another guest"
-    );
-    run(&one, "within 60 is_stale; csvctl vm stop web")?;
-    run(
-        &two,
-        "csvctl vm stop web; refused 'belongs to this cluster' site failover --volume Volume1; put $V/web.img 9",
-    )?;
-    let changed = run(&two, "md5sum <$V/web.img")?;
-
-    run(
-        &two,
-        "csvctl vm snapshot web back; csvctl snapshot replicate web@back --to site1:Volume1; csvctl snapshot verify web@back --to site1:Volume1",
-    )?;
-    run(
-        &one,
-        "equal $(csvctl --json snapshot list | jq '.[] | select(.name == \"web@back\").own_bytes < 2097152') true",
-    )?;
-    let back = run(&one, &format!("csvctl site failover --volume Volume1 >&2; {state}"))?;
-    ensure!(
-        back.starts_with(changed.trim()) && back.lines().skip(1).eq(guest.lines().skip(1)),
-        "{back} instead of {changed} and {guest}"
-    );
-    run(
-        &one,
-        "is_current() { ! is_stale && csvctl --json snapshot schedule list | jq -en 'input[0].replication_error == null'; }; within 90 is_current",
-    )?;
-
-    run(&one, "mkdir $B")?;
-    crash_at(
-        &one,
-        "back-up-vm.verify",
-        "csvctl snapshot schedule set day --vm web --every 1d --keep 1 --backup-to $B --verify-every 1d",
-    )?;
-    run(&one, "csvctl backup verify $B; equal $(listed web length) 1")?;
-    two.finish().and(one.finish())
 }

@@ -5,6 +5,7 @@
 //! its journal then.
 
 use anyhow::{Context as _, ensure};
+use csv_api_client::model::{Ranking, VmRates};
 use csv_cluster::db::{GroupState, MoveKind};
 use csv_tests::groups::Groups;
 use csv_tests::interrupted_move::{Disk, Fault, STEPS};
@@ -82,6 +83,23 @@ fn moves(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
         let pause = standstill(&machine.console.seen(), began, ended)?;
         println!("{NAME} moved to {to} and stood still for {} ms", pause.as_millis());
     }
+    Ok(())
+}
+
+/// The guest runs on n1.
+fn its_load_is_recorded(lab: &Lab) -> anyhow::Result<()> {
+    csv_tests::wait::until("the guest's load", DEADLINE, || {
+        let ranking: Ranking = serde_json::from_str(&lab.ctl("n2", &["--json", "vm", "top"])?)?;
+        let is_loaded = |VmRates { cpus, memory_bytes, written_bytes_per_s, write_latency_ms, .. }| {
+            cpus > 0.0 && memory_bytes > 0.0 && written_bytes_per_s > 0.0 && write_latency_ms > Some(0.0)
+        };
+        Ok(ranking.vms.iter().any(|of| of.vm == NAME && is_loaded(of.rates)).then_some(()))
+    })?;
+    let metrics = Groups::of(lab, "n1").api()?.text("GET", "/metrics", "")?;
+    ensure!(
+        metrics.contains(&format!(r#"csv_vm_disk_bytes_total{{vm="{NAME}",node="n1",disk="vda""#)),
+        "{metrics}"
+    );
     Ok(())
 }
 
@@ -268,6 +286,7 @@ fn a_guest_of_libvirt_is_in_good_hands() -> anyhow::Result<()> {
         "libvirt has a definition"
     );
     moves(&lab, &machine)?;
+    its_load_is_recorded(&lab)?;
     comes_back(&lab, &machine)?;
     disks_change_and_move(&lab, &machine)?;
 

@@ -129,36 +129,3 @@ a_range_is_served() {
     get 65536-69631 | cmp - <(dd if=$V/late.img bs=4k skip=16 count=1 status=none)
     equal "$(cat $LAB/status) $(get 99999999- >/dev/null; cat $LAB/status)" "206 416"
 }
-
-# What a guest knows itself by.
-hardware() { csvctl vm control web qmp '{"execute": "query-uuid"}' | grep -o '[0-9a-f-]\{36\}'; csvctl api GET /v1/vms/web/nics | jq -r '.[].mac'; }
-has_replica() { csvctl --json backup status | jq -en 'input[0].replica_unix_ms' >/dev/null; }
-is_stale() { csvctl snapshot schedule list | grep -q 'is stale'; }
-
-a_fleet_is_replicated() {
-    for name in app db retired template late; do put "$V/$name.img" 1 512; done
-    head -c 1M /dev/zero >$V/tools.iso
-    add app $V/app.img --disk $V/tools.iso,bus=sata,readonly=on
-    for name in db retired template late; do add "$name" "$V/$name.img"; done
-    csvctl group set template --priority 4000
-    csvctl group set app --priority high --start-after db
-    csvctl group set retired --priority low
-    csvctl group set late --priority 1
-    for name in db app retired; do csvctl vm start "$name"; done
-    csvctl snapshot schedule set dr --vms app,db,retired,template --every 10s --keep 2 --replicate-to site2:Replica
-}
-
-is_planned() { [ "$(csvctl --json site plan --volume Replica | jq -r 'map("\(.vm):\(.action)") | join(" ")')" = "$1" ]; }
-group() { csvctl api GET "/v1/groups/$1" | jq -c "$2"; }
-
-the_fleet_fails_over() {
-    head -c 1M /dev/zero >/ClusterStorage/Replica/tools.iso
-    csvctl site failover --volume Replica
-    equal "$(csvctl api GET /v1/groups | jq -r 'map("\(.name):\(.state)") | join(" ")')" "app:online db:online template:offline"
-    equal "$(group app '[.priority, .policy.start_after]')" '[3000,["db"]]'
-    (($(group db .since_unix_ms) <= $(group app .since_unix_ms)))
-    equal "$(csvctl --json vm disks app | jq -r '.[1].path')" /ClusterStorage/Replica/tools.iso
-    refused 'belongs to this cluster' site failover template --volume Replica
-    csvctl site failover retired --volume Replica
-    equal "$(group retired .state)" '"online"'
-}

@@ -171,7 +171,7 @@ pub(crate) fn run(command: SiteCommand, api: &Api) -> Result<()> {
         SiteCommand::Reclaim { vms } => {
             let changed = api.order("POST", "/v1/site-reclaims", &SiteReclaim { vms })?.changed;
             let text = if changed {
-                "They can start here again. Remove them at the other site."
+                "They can start here again. The other site turns its copies off as soon as it learns of this; remove them there."
             } else {
                 "None of them has failed over."
             };

@@ -58,6 +58,12 @@ pub fn check_not_template(vm: &Resource, what: &str) -> Result<()> {
     ))
 }
 
+/// Refuses to replace a template's disks with those of a VM.
+pub(crate) fn check_restorable(db: &ClusterDb, name: &str, copy: &VmLabel) -> Result<()> {
+    let replaced = db.resources.get(name).filter(|_| !is_template(copy));
+    replaced.map_or(Ok(()), |vm| check_not_template(vm, "restored to a time when it was a VM"))
+}
+
 fn names_of(order: &Deployment) -> Result<Vec<String>> {
     let count = order.vms.len().saturating_mul(order.count.unwrap_or(1) as usize);
     if !(1..=VMS_MAX).contains(&count) {
@@ -86,7 +92,7 @@ fn names_of(order: &Deployment) -> Result<Vec<String>> {
 }
 
 /// `count` addresses from `first` on, with its prefix, and without the gateway's.
-fn addresses(first: &str, gateway: Option<IpAddr>, count: usize) -> Result<Vec<String>> {
+fn addresses(first: &str, gateways: &[IpAddr], count: usize) -> Result<Vec<String>> {
     let (address, prefix) = address_with_prefix(first).ok_or_else(|| {
         Problem::invalid(format!("{first:?} is not an address with a prefix, such as 10.0.0.11/24"))
     })?;
@@ -101,7 +107,7 @@ fn addresses(first: &str, gateway: Option<IpAddr>, count: usize) -> Result<Vec<S
         Ok(number) if bits == 32 => IpAddr::V4(number.into()),
         Ok(_) | Err(_) => IpAddr::V6(number.into()),
     };
-    let free = (number..=last).map(numbered).filter(|address| Some(*address) != gateway);
+    let free = (number..=last).map(numbered).filter(|address| !gateways.contains(address));
     let found = Vec::from_iter(free.take(count).map(|address| format!("{address}/{prefix}")));
     if found.len() < count {
         return Err(Problem::invalid(format!(
@@ -152,10 +158,11 @@ pub fn deployment(
     order: &Deployment,
 ) -> Result<Vec<(String, Settings)>> {
     let (names, common) = (names_of(order)?, common_settings(template, order)?);
-    let gateway = common.get(GATEWAY).and_then(|gateway| gateway.parse().ok());
+    let gateways = common.get(GATEWAY).into_iter().flat_map(|list| list.split(','));
+    let gateways = Vec::from_iter(gateways.filter_map(|gateway| gateway.trim().parse().ok()));
     let own = common
         .get(ADDRESS)
-        .map(|first| addresses(first, gateway, names.len()))
+        .map(|first| addresses(first, &gateways, names.len()))
         .transpose()?
         .unwrap_or_default();
     let host = |address: &str| Some(address_with_prefix(address.trim())?.0);
@@ -188,7 +195,7 @@ mod tests {
     #[test]
     fn addresses_stay_in_their_network_and_skip_the_gateway() {
         let from =
-            |first, count| addresses(first, "10.0.0.253".parse().ok(), count).map(|all| all.join(" ")).ok();
+            |first, count| addresses(first, &[[10, 0, 0, 253].into()], count).map(|all| all.join(" ")).ok();
         assert_eq!(from("10.0.0.252/24", 2).unwrap(), "10.0.0.252/24 10.0.0.254/24");
         assert_eq!(from("10.0.0.255/16", 2).unwrap(), "10.0.0.255/16 10.0.1.0/16");
         assert_eq!(from("fd00::ffff/0", 2).unwrap(), "fd00::ffff/0 fd00::1:0/0");

@@ -155,6 +155,15 @@ impl<'a> Guest<'a> {
         })
     }
 
+    /// Refuses a stopped VM whose disks are consistent only together with its saved memory.
+    pub(crate) fn check_not_saved(&self) -> Result<()> {
+        if self.is_built_in() && self.on_volumes(DiskStep::IsSaved)? {
+            let detail = format!("{} is saved, so its disks are as after a power cut", self.vm.name);
+            return Err(Problem::new(ProblemKind::Conflict, detail, "Start it, and shut it down."));
+        }
+        Ok(())
+    }
+
     /// Only for a note. A stopped VM must stay editable while its volume is unavailable, so an error counts as false.
     fn is_saved(&self) -> bool {
         in_helper(self.node, "", self.operation(DiskStep::IsSaved), LIST_LIMIT_S).unwrap_or(false)

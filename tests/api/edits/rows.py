@@ -547,7 +547,7 @@ SITES = [
     Row(
         "POST /v1/site-rosters",
         "/v1/site-rosters",
-        bad={"cluster": "no ID", "vms": []},
+        bad={"cluster": "no ID", "name": "a", "vms": []},
         elsewhere=SECOND_SITE,
     ),
     Row("POST /v1/site-failovers", "/v1/site-failovers", bad={"volume": "missing"}, elsewhere=SECOND_SITE),

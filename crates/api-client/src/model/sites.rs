@@ -10,6 +10,8 @@ use utoipa::{IntoParams, ToSchema};
 pub struct SiteRoster {
     /// The ID of that cluster.
     pub cluster: String,
+    /// Its name.
+    pub name: String,
     pub vms: Vec<RosterVm>,
 }
 

@@ -311,7 +311,7 @@ pub struct ScheduleSpec {
     #[serde(default, deserialize_with = "typed::trimmed")]
     pub replicate_to: Option<String>,
     /// For the files of VMs on these volumes, the volume that replaces the one in `replicate_to`. Needs feature level 11.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, deserialize_with = "typed::or_empty", skip_serializing_if = "BTreeMap::is_empty")]
     pub map_volumes: BTreeMap<String, String>,
     /// Each VM gets snapshots of its own. This and the following fields need feature level 10.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

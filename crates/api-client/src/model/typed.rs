@@ -66,6 +66,13 @@ pub(super) fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> R
     rewritten(from, |value| Some(vec![value.as_str()?].into()))
 }
 
+/// Null is how a patch clears the field.
+pub(super) fn or_empty<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    from: D,
+) -> Result<T, D::Error> {
+    Option::deserialize(from).map(Option::unwrap_or_default)
+}
+
 pub(super) fn pem<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
     rewritten(from, |value| {
         Some(value.as_str()?.split('\n').map(input::trim).collect::<Vec<_>>().join("\n").into())

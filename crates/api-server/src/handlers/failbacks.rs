@@ -14,7 +14,7 @@ use csv_tasks::kinds::recover_vm::{Mode, RecoverVm};
 use csv_tasks::runner::Job;
 use csv_tasks::sites::give_back::{self, FirstSite};
 use csv_tasks::sites::records::{Lost, Origin, Returned, VmRecord};
-use csv_tasks::sites::{custody, plan, roster, take_back};
+use csv_tasks::sites::{custody, give_up, plan, roster, take_back};
 use csv_tasks::snapshots::replica_set::{ReplicaSet, set_of};
 use csv_tasks::snapshots::sets::Part;
 use parking_lot::Mutex;
@@ -126,8 +126,19 @@ impl Failback {
     fn call_first_site(&self, batch: &mut Batch<'_>, check: bool) -> Result<()> {
         let (task, host) = (batch.task, self.to.host.as_str());
         let db = task.node().fresh_db()?;
-        let left = self.vms.iter().filter(|vm| !batch.has_failed(&vm.name));
-        let all = Vec::from_iter(left.filter_map(|vm| self.returned(&db, vm, check)));
+        let mut all = Vec::new();
+        for vm in &self.vms {
+            match self.returned(&db, vm, check) {
+                _ if batch.has_failed(&vm.name) => {}
+                Some(returned) => all.push(returned),
+                // An earlier attempt has passed the check.
+                None if check => {}
+                None => batch.fail(
+                    vm.name.clone(),
+                    Problem::conflict("its last state was not sent, or it was reclaimed since"),
+                ),
+            }
+        }
         task.show(format!("{} at {host}", if check { "checking" } else { "starting" }), None);
         for vms in all.chunks(VMS_PER_REQUEST) {
             let order = SiteReturn { from: db.name.clone(), vms: vms.to_vec(), check, trust: self.trust };
@@ -236,8 +247,7 @@ impl Return {
             let detail = "this site has reclaimed the VM, or has taken it back already";
             return Err(Problem::new(ProblemKind::Conflict, detail, "Remove one of the two copies."));
         }
-        let commands = custody::surrender(&db, self.id, &Lost { site: site.to_owned(), site_failovers });
-        call.node().order_unless_changed(&db, &[&custody::count_key(self.id)], commands)?;
+        give_up(call.node(), self.id, &Lost { site: site.to_owned(), site_failovers })?;
         vms::stop(&self.local(call, &db), VmStop::default())
     }
 

@@ -15,12 +15,11 @@ use csv_tasks::names::told;
 use csv_tasks::sites::plan::{self, Candidate, Liveness};
 use csv_tasks::sites::records::{TestVm, VmRecord};
 use csv_tasks::sites::roster::{self, Record};
-use csv_tasks::sites::{custody, map};
+use csv_tasks::sites::{custody, give_up, isolation, map};
 use csv_tasks::snapshots::replica_set::ReplicaSet;
 use csv_tasks::snapshots::replicas;
 use csv_tasks::snapshots::sets::Part;
 use csv_tasks::{LOOK_EVERY, Running, edits, volumes};
-use csv_vm::references::References;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -38,6 +37,7 @@ pub(crate) fn accept_roster(call: &Call, roster: SiteRoster) -> Result<TakenVms>
         received.as_ref().map_or(true, |parts| parts.iter().any(is_its))
     };
     let taken = roster::taken(&db, &roster);
+    roster::reclaimed(&db, &roster).iter().try_for_each(|(id, lost)| give_up(node, *id, lost))?;
     for commands in
         roster::accept(&db, roster, node.view()?.now_unix_ms, has_replica)?.chunks(RECORDS_PER_COMMIT)
     {
@@ -145,22 +145,6 @@ fn select(
     Ok((all, notes))
 }
 
-/// Copies with the same addresses must not reach a network that is in use.
-fn check_isolated(db: &ClusterDb, bridge: &String, chosen: &[Candidate]) -> Result<()> {
-    map::check_bridge(bridge)?;
-    let real =
-        names::machines(db).filter(|vm| vm.kind == names::MACHINE && TestVm::of(db, db.vm_id(vm)).is_none());
-    let mut used = real
-        .flat_map(|vm| References::of_properties(&vm.properties).bridges.into_values())
-        .chain(chosen.iter().flat_map(|of| of.bridges(db)))
-        .chain(map::of(db).bridges.into_values());
-    if used.any(|other| other == *bridge) {
-        let detail = format!("{bridge} is not isolated, because VMs use it here or would after a failover");
-        return Err(Problem::new(ProblemKind::Conflict, detail, "Create a bridge that is only for tests."));
-    }
-    Ok(())
-}
-
 /// Waits until the other site's next report is overdue, and fails if it arrives instead.
 fn await_silence(task: &Running, asked: &ClusterDb, chosen: &[Candidate]) -> Result<()> {
     let (node, began) = (task.node(), Instant::now());
@@ -206,7 +190,10 @@ pub(crate) fn fail_over(call: &Call, order: SiteFailover) -> Result<Change> {
         is_test
             .then_some(())
             .ok_or_else(|| Problem::invalid("only a test takes a network; see `csvctl site map`"))?;
-        call.node().check_level(FLEET_LEVEL).and_then(|()| check_isolated(&db, bridge, &chosen))?;
+        map::check_bridge(bridge).and(call.node().check_level(FLEET_LEVEL))?;
+        // Each libvirt guest is checked when its definition has been copied.
+        let planned = chosen.iter().flat_map(|of| of.bridges(&db));
+        isolation::check(bridge, planned.chain(isolation::used_here(call.node(), &db)?))?;
     }
     let names = Vec::from_iter(chosen.iter().map(|of| of.name.clone()));
     let title = format!("{} {} VMs", if is_test { "Test the failover of" } else { "Fail over" }, names.len());

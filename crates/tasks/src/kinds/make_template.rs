@@ -6,9 +6,9 @@ use crate::machine::Flow;
 use crate::snapshots::vm;
 use crate::vm_disks::Guest;
 use crate::{Result, Running, paths, templates, usage};
-use csv_api_client::model::{Problem, ProblemKind};
+use csv_api_client::model::Problem;
 use csv_cluster::db::{Access, Claim, ClusterDb, Command, ResourceChange};
-use csv_file_helper::files::{DiskStep, Intent, User};
+use csv_file_helper::files::{Intent, User};
 use csv_types::groups::TEMPLATE;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -40,10 +40,7 @@ impl MakeTemplate {
         if vm.is_template() == self.is_on {
             return Ok(Flow::Done);
         }
-        if self.is_on && guest.is_built_in() && guest.on_volumes(DiskStep::IsSaved)? {
-            let detail = format!("{} is saved, so its disks are as after a power cut", self.name);
-            return Err(Problem::new(ProblemKind::Conflict, detail, "Start it, and shut it down."));
-        }
+        self.is_on.then(|| guest.check_not_saved()).transpose()?;
         let files = if self.is_on {
             templates::disks(&vm::describe(task, db, vm)?.0).into_iter().cloned().collect()
         } else {

@@ -146,6 +146,9 @@ impl RecoverVm {
                 self.name
             )));
         }
+        if let Source::Backup { .. } = self.source {
+            templates::check_restorable(db, &self.name, &self.label)?;
+        }
         edits::rehearse(db, &self.definition(db)?)?;
         existing.map_or(Ok(()), |vm| check_stopped(db, vm))?;
         let mut privileged = vm_copy::privileged(kind, properties, files, &node.config().mount_dir);
@@ -298,7 +301,7 @@ impl RecoverVm {
             }
         }
         if self.label.kind == names::MACHINE {
-            self.map_references(task, &db, &References::of_properties(&self.label.properties));
+            self.map_references(task, &db, &References::of_properties(&self.label.properties))?;
         }
         self.undo = survey.plan(
             task,
@@ -412,7 +415,7 @@ impl RecoverVm {
         if let Some(original) = definition.and_then(|configured| self.label.files.get(configured)) {
             let found =
                 helper(task, VmFilesJob::References(staged::temporary_path(task, &self.files[original])))?;
-            self.map_references(task, &*task.node().db()?, &found);
+            self.map_references(task, &*task.node().db()?, &found)?;
         }
         let VmLabel { kind, properties, files, backing, .. } = &self.label;
         let restored = vm_copy::restored_properties(kind, properties, &self.renames);
@@ -463,11 +466,8 @@ impl RecoverVm {
             Source::Replica { key, .. } => (&key.name, true),
         };
         task.commit_with(self.label.id.and_then(|id| match is_failover {
-            true => Some(custody::taking_over(&db, id, self.label.site_failovers)),
-            false => {
-                let count = self.label.site_failovers.max(custody::site_failovers(&db, id));
-                count.map(|count| custody::set_site_failovers(id, count))
-            }
+            true => Some(custody::taking_over(&db, id, self.highest_count())),
+            false => custody::restoring(&db, id, self.label.site_failovers),
         }));
         task.commit_with(self.site_records(task, &db));
         let vm = db.resources.get(&self.name).map(|vm| vm.name.as_str());

@@ -3,7 +3,7 @@
 use super::{Kind, Step};
 use crate::edits::{self, named_vm};
 use crate::machine::Flow;
-use crate::sites::records::{TestVm, VmRecord};
+use crate::sites::records::{Origin, TestVm, VmRecord};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Result, Running, paths, usage};
 use csv_cluster::db::{Access, Claim, ClusterDb};
@@ -17,7 +17,7 @@ pub struct RemoveVm {
     id: uuid::Uuid,
     files: Vec<OwnFile>,
     paths: Vec<Claim>,
-    /// The copies of backing files that a test failover has made for it.
+    /// The copies of backing files that a failover has made for it. One that has other users is kept.
     #[serde(default)]
     more: Vec<std::path::PathBuf>,
 }
@@ -26,8 +26,10 @@ impl RemoveVm {
     pub fn new(db: &ClusterDb, name: &str) -> Result<RemoveVm> {
         let vm = named_vm(db, name)?;
         edits::removal(db, vm)?;
-        let more = TestVm::of(db, db.vm_id(vm)).unwrap_or_default().backing_files;
-        Ok(RemoveVm { name: name.to_owned(), id: db.vm_id(vm), files: Vec::new(), paths: Vec::new(), more })
+        let id = db.vm_id(vm);
+        let more = TestVm::of(db, id).map(|test| test.backing_files);
+        let more = more.or(Origin::of(db, id).map(|origin| origin.backing_files)).unwrap_or_default();
+        Ok(RemoveVm { name: name.to_owned(), id, files: Vec::new(), paths: Vec::new(), more })
     }
 
     fn plan(&mut self, task: &Running) -> Result<Flow> {
@@ -50,7 +52,13 @@ impl RemoveVm {
         let volumes = std::collections::BTreeSet::from_iter(self.paths.iter().filter_map(Claim::volume));
         let files = self.files.iter().map(|file| file.path.clone()).collect();
         let usage = usage::others_of(task, &self.name, files, Intent::Delete, &Vec::from_iter(volumes))?;
-        usage.without(|user| *user == User::Backing(self.name.clone())).check()?;
+        let mut usage = usage.without(|user| *user == User::Backing(self.name.clone()));
+        for file in &self.more {
+            if usage.users.remove(file).is_some_and(|users| !users.is_empty()) {
+                self.files.retain(|own| own.path != *file);
+            }
+        }
+        usage.check()?;
         let db = task.node().fresh_db()?;
         task.commit_with(edits::removal(&db, named_vm(&db, &self.name)?)?);
         Ok(Flow::Next)

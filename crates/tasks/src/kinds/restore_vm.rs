@@ -47,6 +47,7 @@ struct Relocated {
 impl RestoreVm {
     pub fn new(node: &dyn Backend, db: &ClusterDb, name: &str, snapshot: String) -> Result<RestoreVm> {
         let (parts, label) = vm::find(node, db, name, &snapshot)?;
+        crate::templates::check_restorable(db, name, &label)?;
         let (volumes, key) = (parts.iter().map(|part| part.volume.clone()).collect(), parts[0].key());
         let (in_place, renames) = (InPlace { key, paths: BTreeMap::new(), is_exact: true }, Renames::new());
         let restore = RestoreVm {

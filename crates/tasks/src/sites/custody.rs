@@ -39,6 +39,13 @@ pub fn taking_over(db: &ClusterDb, vm: Uuid, known: Option<u32>) -> Command {
     set_site_failovers(vm, highest.unwrap_or(0).saturating_add(1))
 }
 
+/// The command for a restore of a backup with that count. It takes no VM from another site.
+#[must_use]
+pub fn restoring(db: &ClusterDb, vm: Uuid, known: Option<u32>) -> Option<Command> {
+    let count = known.max(site_failovers(db, vm)).filter(|_| lost(db, vm).is_none())?;
+    Some(set_site_failovers(vm, count))
+}
+
 /// The commands that stop a VM and keep it stopped, because another site has it. None if this cluster has taken it over since.
 #[must_use]
 pub fn surrender(db: &ClusterDb, id: Uuid, new: &Lost) -> Vec<Command> {
@@ -135,6 +142,10 @@ mod tests {
         assert_eq!(hear(&mut bed, 1), (2, false));
         assert!(!is_wanted(&bed.db, &bed.db.resources["web"]) && alerts(&bed.db).len() == 1);
         assert_eq!(hear(&mut bed, 1), (0, false));
+        assert!(
+            restoring(&bed.db, id, Some(1)).is_none(),
+            "the other site's backup gives no right to start it"
+        );
         bed.ok(taking_over(&bed.db, id, None));
         assert_eq!((site_failovers(&bed.db, id), hear(&mut bed, 1)), (Some(2), (0, true)));
         assert!(alerts(&bed.db).is_empty());

@@ -8,6 +8,7 @@ use crate::snapshots::replica_set::{place_of, set_of};
 use crate::snapshots::sets::{self, Inventory, Part, Wanted};
 use crate::snapshots::store::Store;
 use crate::snapshots::{replicas, stamp, transfer, vm};
+use crate::vm_disks::Guest;
 use crate::{Backend, Result, Running, edits, paths};
 use csv_api_client::model::{Problem, ProblemKind};
 use csv_cluster::db::{ClusterDb, Resource};
@@ -78,6 +79,9 @@ fn parts_of(
 pub fn send(task: &Running, vm: &Resource, to: &FirstSite) -> Result<Uuid> {
     let (db, set) = (task.node().fresh_db()?, Uuid::new_v4());
     let (label, is_running) = vm::describe(task, &db, vm)?;
+    if !edits::is_active(&db, vm) {
+        Guest::fresh(task, &vm.name)?.check_not_saved()?;
+    }
     let parts = parts_of(task, &db, &label, to)?;
     let name =
         format!("{}failback-{}-{}", vm::prefix(&vm.name), stamp(task.view()?.now_unix_ms), &task.id()[..4]);
@@ -108,10 +112,11 @@ pub fn release(task: &Running, name: &str, to: &FirstSite) -> Result<()> {
     let vm = edits::named_vm(&db, name)?;
     edits::check_stopped(&db, vm)?;
     let (id, sent) = (db.vm_id(vm), Some(send(task, vm, to)?));
+    let db = task.node().fresh_db()?;
     let site_failovers = custody::site_failovers(&db, id).unwrap_or(0).saturating_add(1);
     let origin = Origin { sent, ..Origin::of(&db, id).unwrap_or_default() };
-    task.commit_with([origin.stored(id), Lost { site: to.host.clone(), site_failovers }.stored(id)]);
-    Ok(())
+    let lost = Lost { site: to.host.clone(), site_failovers };
+    task.node().order_all(&db, vec![origin.stored(id), lost.stored(id)]).map(drop)
 }
 
 /// The set with the last state of a VM that was released, and has not been taken over here since.

@@ -4,6 +4,7 @@
 
 pub mod custody;
 pub mod give_back;
+pub mod isolation;
 pub mod map;
 pub mod plan;
 pub mod records;
@@ -12,11 +13,27 @@ pub mod roster;
 pub mod take_back;
 
 use crate::worker::in_helper;
-use crate::{Backend, Result};
+use crate::{Backend, Result, edits};
 use csv_file_helper::files::Operation;
 use csv_file_helper::replication::LinkJob;
+use records::Lost;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use uuid::Uuid;
+
+/// Turns a VM off and keeps it off, because another site has it. A shutdown could leave it on the network for minutes.
+pub fn give_up(node: &dyn Backend, id: Uuid, lost: &Lost) -> Result<()> {
+    if custody::surrender(&*node.db()?, id, lost).is_empty() {
+        return Ok(());
+    }
+    let db = node.fresh_db()?;
+    let commands = custody::surrender(&db, id, lost);
+    if let Some(vm) = db.vm_by_id(id).filter(|vm| !commands.is_empty() && edits::is_active(&db, vm)) {
+        let _stopped_by_the_commands = node.control(&vm.name, "kill");
+    }
+    // A failback may be completing.
+    node.order_unless_changed(&db, &[&custody::count_key(id)], commands).map(drop)
+}
 
 /// Calls the API of the cluster that `ssh HOST csvctl` administers.
 pub fn post<T: DeserializeOwned>(

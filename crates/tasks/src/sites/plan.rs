@@ -16,8 +16,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// A site that has not reported for this long is down, or cannot reach this one.
-const SILENCE_MS: u64 = RENEW_EVERY_MS + 10_000;
+/// A site that has not reported for this long is down, or cannot reach this one. If it was down, its watch has lapsed by then.
+const SILENCE_MS: u64 = 2 * RENEW_EVERY_MS + 2000;
 
 /// A VM that this cluster has replicas or a record of.
 #[derive(Debug, Clone)]
@@ -264,7 +264,11 @@ mod tests {
         let mut bed = csv_node_tools::testbed::Bed::nodes(1);
         let mut report = |online, now_unix_ms| {
             let vm = RosterVm { id: Uuid::from_u128(1).to_string(), ..record(1, "a", online, 1, &[]).vm };
-            let roster = csv_api_client::model::SiteRoster { cluster: CLUSTER.to_string(), vms: vec![vm] };
+            let roster = csv_api_client::model::SiteRoster {
+                name: "a".into(),
+                cluster: CLUSTER.to_string(),
+                vms: vec![vm],
+            };
             roster::accept(&bed.db, roster, now_unix_ms, |_| true)
                 .unwrap()
                 .into_iter()

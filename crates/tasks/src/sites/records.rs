@@ -43,6 +43,9 @@ pub struct Origin {
     pub back: SiteMap,
     /// The replicas that the failover has held, with their volumes.
     pub held: Vec<(String, Key)>,
+    /// The copies that the failover has made for it.
+    #[serde(default)]
+    pub backing_files: Vec<PathBuf>,
     /// A failback has stopped it.
     pub was_online: bool,
     /// The set of snapshots with its last state, once the first site has them.

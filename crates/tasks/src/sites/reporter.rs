@@ -3,7 +3,7 @@
 //! A roster and its reply are complete, so they can be lost or repeated. One that arrives late is corrected by the next.
 
 use super::records::Lost;
-use super::{custody, roster};
+use super::roster;
 use crate::snapshots::schedule::{IN_USE_KEY, Plan};
 use crate::worker::SHORT_LIMIT_S;
 use crate::{Backend, Result};
@@ -117,9 +117,7 @@ fn exchange(node: &dyn Backend, host: &str, roster: &SiteRoster) -> Result<()> {
     let db = node.fresh_db()?;
     let taken = site_failovers.into_iter().filter_map(|(id, count)| Some((id.parse().ok()?, count)));
     for (id, site_failovers) in taken {
-        // A failback may be completing.
-        let commands = custody::surrender(&db, id, &Lost { site: host.to_owned(), site_failovers });
-        node.order_unless_changed(&db, &[&custody::count_key(id)], commands)?;
+        super::give_up(node, id, &Lost { site: host.to_owned(), site_failovers })?;
     }
     let watch = Watch { host: host.to_owned(), unix_ms: node.view()?.now_unix_ms, is_unanswered: false };
     node.store(&watch_key(&db, host), &watch).map(drop)

@@ -1,7 +1,7 @@
 //! The list of its VMs that a cluster sends to its second site, and the records that the second site keeps of it. Nothing here does I/O.
 
 use super::custody::site_failovers;
-use super::records::{TestVm, VmRecord};
+use super::records::{Lost, Origin, TestVm, VmRecord};
 use crate::edits::is_wanted;
 use crate::snapshots::schedule::load;
 use crate::{Result, names};
@@ -47,7 +47,11 @@ pub fn of(db: &ClusterDb) -> SiteRoster {
             site_failovers: site_failovers(db, db.vm_id(vm)),
         })
     };
-    SiteRoster { cluster: db.id.to_string(), vms: names::machines(db).filter_map(entry).collect() }
+    SiteRoster {
+        cluster: db.id.to_string(),
+        name: db.name.clone(),
+        vms: names::machines(db).filter_map(entry).collect(),
+    }
 }
 
 /// The VMs of a roster that this cluster has taken over since.
@@ -58,6 +62,17 @@ pub fn taken(db: &ClusterDb, roster: &SiteRoster) -> TakenVms {
     TakenVms {
         site_failovers: roster.vms.iter().filter_map(|vm| Some((vm.id.clone(), count(vm)?))).collect(),
     }
+}
+
+/// The VMs that had failed over to this cluster, and that the roster's cluster has taken over since.
+#[must_use]
+pub fn reclaimed(db: &ClusterDb, roster: &SiteRoster) -> Vec<(Uuid, Lost)> {
+    let lost = |vm: &RosterVm| {
+        let id = vm.id.parse().ok().filter(|id| Origin::of(db, *id).is_some())?;
+        let count = vm.site_failovers.filter(|count| Some(*count) > site_failovers(db, id))?;
+        Some((id, Lost { site: roster.name.clone(), site_failovers: count }))
+    };
+    roster.vms.iter().filter_map(lost).collect()
 }
 
 /// When a cluster last reported, by this cluster's clock.
@@ -134,7 +149,11 @@ mod tests {
             site_failovers: Some(2),
             ..RosterVm::default()
         };
-        let roster = SiteRoster { cluster: Uuid::nil().to_string(), vms: (0..700).map(vm).collect() };
+        let roster = SiteRoster {
+            name: "a".into(),
+            cluster: Uuid::nil().to_string(),
+            vms: (0..700).map(vm).collect(),
+        };
         assert!(serde_json::to_vec(&roster).unwrap().len() < csv_api_client::model::BODY_BYTES_MAX);
     }
 
@@ -144,6 +163,7 @@ mod tests {
         let mut report = |cluster: u128, ids: &[u128], now_unix_ms, has_replica: bool| {
             let vm = |id: &u128| RosterVm { id: Uuid::from_u128(*id).to_string(), ..RosterVm::default() };
             let roster = SiteRoster {
+                name: "a".into(),
                 cluster: Uuid::from_u128(cluster).to_string(),
                 vms: ids.iter().map(vm).collect(),
             };

@@ -184,7 +184,9 @@ impl CloudInit {
         } else if has_network && self.network_config.is_some() {
             format!("{NETWORK_CONFIG} replaces {ADDRESS}, {GATEWAY} and {DNS}; remove it or them")
         } else if has_network && !has_nic {
-            format!("{ADDRESS} and {DNS} need a network card; set nic")
+            format!(
+                "an address or name server ({ADDRESS}, {DNS}) needs a network card; give the VM or its template one"
+            )
         } else {
             return Ok(());
         };

@@ -2,7 +2,7 @@
 
 use super::{Mode, RecoverVm, Source};
 use crate::sites::records::{Home, Origin, Returned, TestVm, VmRecord};
-use crate::sites::{custody, map};
+use crate::sites::{custody, isolation, map};
 use crate::snapshots::replica_set::{ReplicaSet, place_of};
 use crate::snapshots::store::Store;
 use crate::snapshots::vm::Policies;
@@ -34,6 +34,8 @@ pub(super) struct Site {
     test_id: Option<Uuid>,
     /// The set of replicas that a failback has sent.
     returned_set: Option<Uuid>,
+    /// The count that the other site has last reported. It can be ahead of the replica's.
+    reported_failovers: Option<u32>,
 }
 
 impl RecoverVm {
@@ -93,6 +95,7 @@ impl RecoverVm {
                 ..GroupPolicy::default()
             };
             self.label.policies = Some(json!(Policies { group, ..Policies::default() }));
+            self.site.reported_failovers = vm.site_failovers;
         }
         self.site.stays_stopped = stays_stopped;
         self
@@ -110,6 +113,10 @@ impl RecoverVm {
     pub fn returning(mut self, set: Uuid, map: SiteMap) -> RecoverVm {
         (self.site.returned_set, self.site.map) = (Some(set), map);
         self
+    }
+
+    pub(super) fn highest_count(&self) -> Option<u32> {
+        self.label.site_failovers.max(self.site.reported_failovers)
     }
 
     pub(super) fn starts(&self) -> bool {
@@ -142,9 +149,16 @@ impl RecoverVm {
         Ok(())
     }
 
-    pub(super) fn map_references(&mut self, task: &Running, db: &ClusterDb, found: &References) {
-        if self.mode != Mode::Isolated {
-            let bridges = map::bridges(&self.site.map, &found.bridges);
+    pub(super) fn map_references(
+        &mut self,
+        task: &Running,
+        db: &ClusterDb,
+        found: &References,
+    ) -> Result<()> {
+        let bridges = map::bridges(&self.site.map, &found.bridges);
+        if let Some(Network::Test(bridge)) = &self.site.network {
+            isolation::check(bridge, bridges.into_values())?;
+        } else if self.mode != Mode::Isolated {
             self.site.back.bridges = map::reversed(&found.bridges, &bridges);
             self.site.network = Some(Network::Mapped(bridges));
         }
@@ -157,6 +171,7 @@ impl RecoverVm {
             self.site.back.paths.insert(mapped.display().to_string(), path.clone());
             self.renames.entry(path.clone()).or_insert(mapped.display().to_string());
         }
+        Ok(())
     }
 
     /// A copy has no read-only disks, such as ISO images. One whose volume does not exist here gets the same path on the VM's volume,
@@ -178,9 +193,9 @@ impl RecoverVm {
 
     /// The commands that record a test, a failback or a failover.
     pub(super) fn site_records(&self, task: &Running, db: &ClusterDb) -> Vec<Command> {
+        let files = self.label.backing_files().map(|file| &self.files[file]);
+        let backing_files = Vec::from_iter(files.map(|file| paths::absolute(task, &file.volume, &file.path)));
         if let Some(id) = self.site.test_id {
-            let files = self.label.backing_files().map(|file| &self.files[file]);
-            let backing_files = files.map(|file| paths::absolute(task, &file.volume, &file.path)).collect();
             return vec![
                 Command::VmIdentify { name: self.name.clone(), id },
                 TestVm { backing_files }.stored(id),
@@ -205,6 +220,7 @@ impl RecoverVm {
                 files: self.files.iter().filter_map(home).collect(),
                 back,
                 held,
+                backing_files,
                 was_online: false,
                 sent: None,
             }

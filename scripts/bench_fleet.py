@@ -1,0 +1,97 @@
+"""Measure lists, rankings and the collection of metrics with hundreds of running VMs, each with a week of history."""
+
+import argparse
+import json
+import os
+import random
+import struct
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from bench_scale import Cluster
+from benchlib import VOLUME_NAME, Failure, Lab, Result, start_lab
+
+NODES = ["n1", "n2", "n3"]
+ANSWER_S_MAX = 1
+CPU_PERCENT_PER_100_MAX = 2
+HISTORY_MIB_MAX = 1
+ROUNDS = 5
+# Six rounds of sampling.
+OBSERVED_S = 60
+DAY_MINUTES = 1440
+# docs/internals/formats.md has the format.
+HISTORY, RECORD = "/var/lib/csv/history/1", struct.Struct("<II11f")
+QUERIES = [
+    "vm list",
+    "group list",
+    "vm top",
+    "vm top --last 12h",
+    "vm top --last 7d --sort latency",
+    f"vm top --volume {VOLUME_NAME}",
+    "vm history vm1 --last 7d",
+]
+# cli; hlt
+HALTING_GUEST = r"printf '\xfa\xf4' >idle.img; truncate -s 510 idle.img; printf '\x55\xaa' >>idle.img"
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--vms", type=int, default=300, help="number of VMs; each needs about 40 MiB")
+
+
+def cpu_percent(cluster: Cluster) -> float:
+    """The use of all nodes' processes. The guests are halted, so QEMU only answers queries."""
+    begun, before = time.monotonic(), sum(process.cpu_s for process in cluster.processes())
+    time.sleep(OBSERVED_S)
+    after = sum(process.cpu_s for process in cluster.processes())
+    return 100 * (after - before) / (time.monotonic() - begun)
+
+
+def history_directory(lab: Lab, node: str) -> Path:
+    nodes = json.loads((lab.dir / "lab.json").read_text())["nodes"]
+    [pid] = (each["holder_pid"] for each in nodes if each["name"] == node)
+    return Path(f"/proc/{pid}/root{HISTORY}")
+
+
+def add_a_week(directory: Path) -> None:
+    """Give each VM and volume that the node has recorded today seven earlier days."""
+    today, rng = int(time.time()) // 60 // DAY_MINUTES, random.Random(1)
+    for day in range(today - 7, today):
+        minutes = range(day * DAY_MINUTES, (day + 1) * DAY_MINUTES)
+        records = b"".join(RECORD.pack(at, 0, 60, *(rng.uniform(1, 99) for _ in range(10))) for at in minutes)
+        (directory / str(day)).mkdir(exist_ok=True)
+        for file in (directory / str(today)).iterdir():
+            (directory / str(day) / file.name).write_bytes(records)
+
+
+def run(args: argparse.Namespace) -> Iterator[Result]:
+    with start_lab(args.programs, "fleet", "--all-paths") as lab:
+        cluster = Cluster(lab, NODES)
+        lab.sh(f"{HALTING_GUEST}; fallocate --length 64M idle.img; sync idle.img")
+        lab.sh("csvctl vm add idle --disk $PWD/idle.img --memory 16 --set accelerator=tcg")
+        lab.ctl("vm", "template", "idle")
+        yield Result(
+            f"deploy {args.vms} VMs (s)", [lab.seconds(f"csvctl vm deploy idle vm --count {args.vms}")]
+        )
+        stopped = cpu_percent(cluster)
+        yield Result(f"start {args.vms} VMs (s)", [lab.seconds("csvctl vm batch start --all")])
+        time.sleep(OBSERVED_S / 2)
+        running = cpu_percent(cluster)
+        yield Result("all nodes, VMs stopped: CPU (% of one)", [stopped])
+        per_100 = (running - stopped) * 100 / args.vms
+        yield Result(
+            "metrics and health checks of 100 VMs: CPU (% of one)", [per_100], CPU_PERCENT_PER_100_MAX
+        )
+
+        if (ranked := len(lab.query("vm", "top")["vms"])) != args.vms:
+            raise Failure(f"`vm top` shows {ranked} of {args.vms} VMs")
+        directories = [history_directory(lab, node) for node in NODES]
+        for directory in directories:
+            add_a_week(directory)
+        os.sync()
+        size = sum(file.stat().st_blocks * 512 for each in directories for file in each.rglob("*"))
+        yield Result("a week of history per VM (MiB)", [size / args.vms / 2**20], HISTORY_MIB_MAX)
+        for query in QUERIES:
+            yield Result(
+                f"{query} (s)", [lab.seconds(f"csvctl {query}") for _ in range(ROUNDS)], ANSWER_S_MAX
+            )

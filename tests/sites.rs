@@ -1,0 +1,246 @@
+//! Two clusters that are connected by SSH. The shell functions are in `backups/sites.sh`.
+
+use super::backups::{crash_at, sh, up};
+use anyhow::{Context as _, Result, ensure};
+use csv_tests::lab::Lab;
+use csv_tests::lab_setup::Setup;
+use csv_tests::vm_disks::{SECOND_LUN, add_second_volume};
+use std::os::unix::fs::PermissionsExt;
+
+const FIRST: usize = 1;
+const SECOND: usize = 2;
+
+/// `ssh` reaches them as `site1` and `site2`. sshd runs behind a Unix socket, so no port is opened.
+struct Sites {
+    labs: [Lab; 2],
+    /// Has that `ssh` and its configuration.
+    dir: tempfile::TempDir,
+}
+
+impl Sites {
+    fn up(replica_volume: &str) -> Result<Sites> {
+        ["sshd", "socat"].into_iter().for_each(csv_test_support::unless_installed);
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+        let path = format!("{}:{}", dir.path().display(), std::env::var("PATH")?);
+        let site = |name, volume| {
+            let shape = [&["--nodes", "1", "--size", "1G", "--volume", volume], &SECOND_LUN[..]].concat();
+            let lab = up(Setup::new(name, &shape).without_quarantine("csvd is killed").env(
+                "PATH",
+                &path,
+                "ssh needs its configuration",
+            ))?;
+            add_second_volume(&lab).map(|()| lab)
+        };
+        let sites = Sites { labs: [site("first", "Volume1")?, site("second", replica_volume)?], dir };
+        sites.configure_ssh()?;
+        [FIRST, SECOND].into_iter().try_for_each(|site| sites.listen(site))?;
+        Ok(sites)
+    }
+
+    fn lab(&self, site: usize) -> &Lab {
+        &self.labs[site - 1]
+    }
+
+    fn run(&self, site: usize, commands: &str) -> Result<String> {
+        sh(self.lab(site), "n1", &format!("PATH={}:$PATH; {commands}", self.dir.path().display()))
+    }
+
+    fn configure_ssh(&self) -> Result<()> {
+        let (dir, at) = (self.dir.path(), self.dir.path().display());
+        let programs = self.lab(FIRST).csvctl().parent().context("csvctl has no directory")?.display();
+        let server = format!(
+            "HostKey {at}/key\nAuthorizedKeysFile {at}/key.pub\nStrictModes no\nUsePAM yes\nSetEnv PATH={programs}:/usr/bin:/bin\n"
+        );
+        let host =
+            |number| format!("Host site{number}\nProxyCommand socat - UNIX-CONNECT:{at}/site{number}\n");
+        let client = format!(
+            "IdentityFile {at}/key\nUserKnownHostsFile {at}/known\nStrictHostKeyChecking accept-new\nLogLevel error\n"
+        );
+        std::fs::write(dir.join("sshd_config"), server)?;
+        std::fs::write(dir.join("config"), client + &String::from_iter([FIRST, SECOND].map(host)))?;
+        std::fs::write(dir.join("ssh"), format!("#!/bin/sh\nexec /usr/bin/ssh -F {at}/config \"$@\"\n"))?;
+        std::fs::set_permissions(dir.join("ssh"), PermissionsExt::from_mode(0o755))?;
+        self.run(FIRST, &format!("ssh-keygen -q -t ed25519 -N '' -f {at}/key")).map(drop)
+    }
+
+    fn socket(&self, site: usize) -> String {
+        format!("{}/site{site}", self.dir.path().display())
+    }
+
+    fn listen(&self, site: usize) -> Result<()> {
+        let socket = self.socket(site);
+        let sshd = format!("/usr/sbin/sshd -i -f {}/sshd_config", self.dir.path().display());
+        let listen =
+            format!("setsid -f socat UNIX-LISTEN:{socket},fork EXEC:'{sshd}' </dev/null >/dev/null 2>&1");
+        self.run(site, &format!("mkdir -p /run/sshd; rm -f {socket}; {listen}; within 20 test -S {socket}"))
+            .map(drop)
+    }
+
+    fn crash_first(&self) -> Result<()> {
+        self.lab(FIRST).lab("crash", &["n1"]).map(drop)
+    }
+
+    fn restart_first(&self) -> Result<()> {
+        self.lab(FIRST).lab("restart", &["n1"])?;
+        self.run(FIRST, "csvctl volume wait; ip link show prod || ip link add prod up type bridge")?;
+        self.listen(FIRST)
+    }
+
+    fn finish(self) -> Result<()> {
+        let [one, two] = self.labs;
+        two.finish().and(one.finish())
+    }
+}
+
+#[test]
+#[ignore = "needs sshd: make test-backups"]
+fn a_failover_starts_what_ran_and_in_its_order() -> Result<()> {
+    let sites = Sites::up("Replica")?;
+    let is_planned = |retired| {
+        let plan = format!("template:create db:start app:start retired:{retired} late:no-replica");
+        sites.run(SECOND, &format!("within 90 is_planned '{plan}'"))
+    };
+    sites.run(FIRST, "a_fleet_is_replicated")?;
+    is_planned("start")?;
+    sites.run(FIRST, "csvctl vm stop retired --kill; csvctl vm remove retired --disks")?;
+    is_planned("removed")?;
+    sites.crash_first()?;
+    sites.run(SECOND, "the_fleet_fails_over")?;
+    sites.restart_first()?;
+    sites.finish()
+}
+
+/// Checks each line of `all_counts`: no write is lost, and the guest has booted and shut down so often since.
+fn check_counts(before: &str, after: &str, (boots, shutdowns): (u32, u32)) -> Result<()> {
+    let numbers = |text: &str| text.split_whitespace().map(str::parse).collect::<Result<Vec<u32>, _>>();
+    let (old, new) = (numbers(before)?, numbers(after)?);
+    let is_right = |(old, new): (&[u32], &[u32])| {
+        old[0] > 0 && new[0] >= old[0] && (new[1], new[2]) == (old[1] + boots, old[2] + shutdowns)
+    };
+    ensure!(
+        old.len() == 3 * 18 && new.len() == old.len() && old.chunks(3).zip(new.chunks(3)).all(is_right),
+        "{before}\n{after}"
+    );
+    Ok(())
+}
+
+#[test]
+#[ignore = "takes eight minutes, and needs sshd: make test-backups"]
+fn twenty_vms_fail_over_and_back_with_one_command_each() -> Result<()> {
+    let sites = Sites::up("Replica")?;
+    let counts = |site, boots: u32| {
+        sites.run(
+            site,
+            &format!(
+                "for name in $RUNNING; do within 60 has_booted $name {boots}; done; sleep 1; all_counts"
+            ),
+        )
+    };
+    sites.run(SECOND, "the_second_site_is_prepared")?;
+    sites.run(FIRST, "twenty_vms_are_replicated")?;
+    let (first_counts, first_data) = (counts(FIRST, 1)?, sites.run(FIRST, "write_records 70; checksums")?);
+    sites.run(FIRST, "within 110 is_replicated_since ${EPOCHSECONDS}999")?;
+    sites.run(SECOND, "a_test_is_isolated_and_leaves_nothing")?;
+
+    sites.crash_first()?;
+    println!("{}", sites.run(SECOND, "twenty_vms_fail_over")?);
+    ensure!(sites.run(SECOND, "checksums")? == first_data, "the second site has other data");
+    let (second_counts, second_data) = (counts(SECOND, 2)?, sites.run(SECOND, "write_records 3; checksums")?);
+    check_counts(&first_counts, &second_counts, (1, 0))?;
+
+    sites.restart_first()?;
+    sites.run(FIRST, "the_first_site_stands_down")?;
+    check_counts(&first_counts, &sites.run(FIRST, "all_counts")?, (0, 0))?;
+
+    println!("{}", sites.run(SECOND, "csvctl site failback --to site1")?);
+    sites.run(FIRST, "twenty_vms_are_back")?;
+    ensure!(sites.run(FIRST, "checksums")? == second_data, "the first site has other data");
+    check_counts(&second_counts, &counts(FIRST, 3)?, (1, 1))?;
+    sites.run(SECOND, "equal \"$(states)\" ''; equal $(find /ClusterStorage/*/ -name '.*' -prune -o -type f -print) /ClusterStorage/Replica/media/tools.iso")?;
+    sites.run(FIRST, "within 110 is_replicated_since ${EPOCHSECONDS}999")?;
+    for site in [FIRST, SECOND] {
+        sites.run(site, "within 60 has_no_failback_left")?;
+    }
+    sites.finish()
+}
+
+#[test]
+#[ignore = "needs sshd: make test-backups"]
+fn a_site_that_gets_no_answer_starts_its_vms_and_stops_them_later() -> Result<()> {
+    let sites = Sites::up("Replica")?;
+    let socket = sites.socket(SECOND);
+    sites.run(
+        FIRST,
+        "add_guest web --start; within 60 has_booted web 1
+         csvctl snapshot schedule set dr --all-vms --every 10s --keep 2 --replicate-to site2:Replica; within 60 has_replica",
+    )?;
+    sites.crash_first()?;
+    sites.run(SECOND, &format!("csvctl site failover; mv {socket} {socket}.cut"))?;
+    sites.restart_first()?;
+    sites.run(FIRST, "sleep 20; has_booted web 1; within 90 has_booted web 2")?;
+    sites.run(FIRST, &format!("within 30 alerted site-unanswered; mv {socket}.cut {socket}"))?;
+    sites.run(FIRST, "within 30 has_states off=1; alerted vm-failed-over; ! alerted site-unanswered")?;
+    sites
+        .run(FIRST, "refused 'has failed over' vm start web; csvctl site reclaim web; csvctl vm start web")?;
+    sites.run(
+        SECOND,
+        "within 30 has_states off=1; alerted vm-failed-over; refused 'has failed over' vm start web",
+    )?;
+    sites.finish()
+}
+
+#[test]
+#[ignore = "needs sshd: make test-backups"]
+fn a_vm_fails_over_and_back_step_by_step() -> Result<()> {
+    let sites = Sites::up("Volume1")?;
+    let state = "md5sum <$V/web.img; hardware";
+    let guest = sites.run(
+        FIRST,
+        &format!("put $V/web.img 1 512; add web $V/web.img --set nic=user --start >&2; {state}"),
+    )?;
+    sites.run(
+        FIRST,
+        "csvctl snapshot schedule set dr --all-vms --every 10s --keep 2 --replicate-to site2:Volume1 --verify-every 1h; within 60 has_replica",
+    )?;
+    sites.run(
+        SECOND,
+        "csvctl site failover --volume Volume1 --test; equal $(csvctl api GET /v1/vms/web-test/nics | jq length) 0; csvctl vm stop web-test; csvctl vm remove web-test --disks",
+    )?;
+
+    // The first site is not lost, and continues its schedule.
+    crash_at(sites.lab(SECOND), "recover-vm.start", "csvctl site failover --volume Volume1 --force")?;
+    ensure!(
+        sites.run(SECOND, &format!("within 60 csvctl vm control web status >&2; {state}"))? == guest,
+        "the second site runs another guest"
+    );
+    sites.run(FIRST, "within 60 alerted vm-failed-over; within 30 has_states off=1")?;
+    sites.run(
+        SECOND,
+        "csvctl vm stop web; refused 'belongs to this cluster' site failover --volume Volume1; put $V/web.img 9",
+    )?;
+    let changed = sites.run(SECOND, "md5sum <$V/web.img")?;
+
+    sites.run(
+        SECOND,
+        "csvctl vm snapshot web back; csvctl snapshot replicate web@back --to site1:Volume1; csvctl snapshot verify web@back --to site1:Volume1",
+    )?;
+    sites.run(
+        FIRST,
+        "equal $(csvctl --json snapshot list | jq '.[] | select(.name == \"web@back\").own_bytes < 2097152') true",
+    )?;
+    let back = sites.run(FIRST, &format!("csvctl site failover --volume Volume1 >&2; {state}"))?;
+    ensure!(
+        back.starts_with(changed.trim()) && back.lines().skip(1).eq(guest.lines().skip(1)),
+        "{back} instead of {changed} and {guest}"
+    );
+    sites.run(FIRST, "within 90 is_replicated_since ${EPOCHSECONDS}999; ! alerted vm-failed-over")?;
+
+    sites.run(FIRST, "mkdir $B")?;
+    crash_at(
+        sites.lab(FIRST),
+        "back-up-vm.verify",
+        "csvctl snapshot schedule set day --vm web --every 1d --keep 1 --backup-to $B --verify-every 1d",
+    )?;
+    sites.run(FIRST, "csvctl backup verify $B; equal $(listed web length) 1")?;
+    sites.finish()
+}
