@@ -20,7 +20,7 @@ fn templates_are_protected_and_deployed() -> Result<()> {
 }
 
 #[test]
-#[ignore = "takes four minutes: make test-backups"]
+#[ignore = "takes three minutes: make test-backups"]
 fn the_history_names_the_loaded_vm_and_the_time() -> Result<()> {
     let lab = up(Setup::new("history", &["--size", "1G", "--all-paths"])
         .without_quarantine("csvd is killed")

@@ -125,7 +125,7 @@ fn check_counts(before: &str, after: &str, (boots, shutdowns): (u32, u32)) -> Re
 }
 
 #[test]
-#[ignore = "takes eight minutes, and needs sshd: make test-backups"]
+#[ignore = "takes four minutes, and needs sshd: make test-backups"]
 fn twenty_vms_fail_over_and_back_with_one_command_each() -> Result<()> {
     let sites = Sites::up("Replica")?;
     let counts = |site, boots: u32| {
@@ -156,7 +156,7 @@ fn twenty_vms_fail_over_and_back_with_one_command_each() -> Result<()> {
     sites.run(FIRST, "twenty_vms_are_back")?;
     ensure!(sites.run(FIRST, "checksums")? == second_data, "the first site has other data");
     check_counts(&second_counts, &counts(FIRST, 3)?, (1, 1))?;
-    sites.run(SECOND, "equal \"$(states)\" ''; equal $(find /ClusterStorage/*/ -name '.*' -prune -o -type f -print) /ClusterStorage/Replica/media/tools.iso")?;
+    sites.run(SECOND, "equal \"$(states)\" ''; equal \"$(find /ClusterStorage/*/ -name '.*' -prune -o -type f -print)\" /ClusterStorage/Replica/media/tools.iso")?;
     sites.run(FIRST, "within 110 is_replicated_since ${EPOCHSECONDS}999")?;
     for site in [FIRST, SECOND] {
         sites.run(site, "within 60 has_no_failback_left")?;

@@ -44,8 +44,8 @@ deployed_vms_share_its_blocks() {
     csvctl vm deploy base far1 far2 --volume Volume2
     equal "$(disk web2) $(disk far2) $(property web2 cloud_address)" "$V/web2/web2.img $W/far2/far2.img 10.0.0.12/24"
     cmp $W/far2/far2.img $LAB/base
-    put $V/web1/web1.img 1 16
-    equal "$(space Volume1 '.vms[0] | "\(.vm) \(.own_bytes / 1048576 | round)"')" 'web1 1'
+    put $V/web1/web1.img 16 16
+    equal "$(space Volume1 '.vms | map(select(.vm | startswith("web")) | .own_bytes >= 1048576) | tojson')" '[true,false]'
     equal "$(space Volume2 '"\(.own_bytes) \(.shared_bytes / 1048576 | round)"')" '0 4'
     refused 'has the address 10.0.0.12 already' vm deploy base late --address 10.0.0.12/24
     csvctl vm start web2

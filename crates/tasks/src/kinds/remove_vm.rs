@@ -3,6 +3,7 @@
 use super::{Kind, Step};
 use crate::edits::{self, named_vm};
 use crate::machine::Flow;
+use crate::sites::give_back;
 use crate::sites::records::{Origin, TestVm, VmRecord};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Result, Running, paths, usage};
@@ -52,9 +53,11 @@ impl RemoveVm {
         let volumes = std::collections::BTreeSet::from_iter(self.paths.iter().filter_map(Claim::volume));
         let files = self.files.iter().map(|file| file.path.clone()).collect();
         let usage = usage::others_of(task, &self.name, files, Intent::Delete, &Vec::from_iter(volumes))?;
-        let mut usage = usage.without(|user| *user == User::Backing(self.name.clone()));
+        // The snapshots of a failback have their own copies of the backing files.
+        let is_failback = |user: &User| matches!(user, User::Snapshot(name) if name.starts_with(&give_back::prefix(&self.name)));
+        let mut usage = usage.without(|user| *user == User::Backing(self.name.clone()) || is_failback(user));
         for file in &self.more {
-            if usage.users.remove(file).is_some_and(|users| !users.is_empty()) {
+            if usage.users.remove(file).is_some() {
                 self.files.retain(|own| own.path != *file);
             }
         }

@@ -38,6 +38,11 @@ impl FirstSite {
     }
 }
 
+/// What the names of a failback's snapshots start with.
+pub(crate) fn prefix(vm: &str) -> String {
+    format!("{}failback-", vm::prefix(vm))
+}
+
 /// The snapshots that failbacks of the VM have taken here, or have sent here.
 pub(super) fn snapshots(task: &Running, db: &ClusterDb, vm: Uuid, is_received: bool) -> Result<Vec<Part>> {
     let prefix = db.vm_by_id(vm).filter(|_| !is_received).map(|vm| vm::prefix(&vm.name)).unwrap_or_default();
@@ -83,8 +88,7 @@ pub fn send(task: &Running, vm: &Resource, to: &FirstSite) -> Result<Uuid> {
         Guest::fresh(task, &vm.name)?.check_not_saved()?;
     }
     let parts = parts_of(task, &db, &label, to)?;
-    let name =
-        format!("{}failback-{}-{}", vm::prefix(&vm.name), stamp(task.view()?.now_unix_ms), &task.id()[..4]);
+    let name = format!("{}{}-{}", prefix(&vm.name), stamp(task.view()?.now_unix_ms), &task.id()[..4]);
     let is_mixed = is_running && parts.len() > 1;
     for (at, ((volume, first), paths)) in parts.into_iter().enumerate() {
         let link = replicas::link(task, &format!("[{}]:{first}", to.host))?;

@@ -13,6 +13,7 @@
 use crate::attributes::{self, Attributes};
 use crate::qemu::stable_hash;
 use csv_resource_api::if_exists;
+use csv_types::snapshot::TEMPLATE_ATTRIBUTE;
 use csv_types::task::MOVE_PREFIX as PREFIX;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, Metadata};
@@ -116,9 +117,10 @@ impl Plan {
         }
         let target =
             File::options().read(true).write(true).create_new(true).mode(0o600).open(self.anchor())?;
-        Attributes::of(&File::open(&self.source)?)?
-            .for_copy_at(&self.target, &directories)?
-            .apply(&target)?;
+        let mut attributes = Attributes::of(&File::open(&self.source)?)?;
+        // The mark of a template would prevent the copy, so `commit` sets it.
+        attributes.xattrs.remove(TEMPLATE_ATTRIBUTE);
+        attributes.for_copy_at(&self.target, &directories)?.apply(&target)?;
         fs::hard_link(self.anchor(), &self.target)?;
         self.target.ancestors().take_while(|path| path.parent().is_some()).try_for_each(sync_parent)?;
         unless_exists(fs::DirBuilder::new().mode(0o700).create(tickets(&self.source)))?;
@@ -142,7 +144,11 @@ impl Plan {
     /// The outcome is unknown.
     pub fn commit(&self) -> io::Result<bool> {
         if self.is_open()? {
-            File::open(&self.target)?.sync_all()?;
+            let target = File::open(&self.target)?;
+            if Attributes::of(&File::open(&self.source)?)?.xattrs.contains_key(TEMPLATE_ATTRIBUTE) {
+                rustix::fs::fsetxattr(&target, TEMPLATE_ATTRIBUTE, b"1", rustix::fs::XattrFlags::empty())?;
+            }
+            target.sync_all()?;
             if_exists(fs::rename(self.ticket(), &self.source))?;
         }
         Ok(self.outcome()? == Outcome::Committed)
