@@ -28,7 +28,8 @@ pub(super) fn collect(machine: &Machine, running: &Running, is_brief: bool) -> R
         running.block_devices.get_or_init(|| devices)
     };
     let disks = disks(&machine.config, &running.drives, devices, &query("query-blockstats")?);
-    let is_paused = query("query-status")?["running"] == false;
+    let is_paused =
+        running.watch.is_paused(|| query("query-status").map(|status| status["running"] == false))?;
     guest_stats::reply(running.process.pid(), &disks, &interfaces, is_paused, std::time::Duration::ZERO)
 }
 

@@ -32,6 +32,8 @@ struct Seen {
     migration: Option<String>,
     io: Option<IoTrouble>,
     news: News,
+    /// Unknown until the first event or query.
+    is_paused: Option<bool>,
 }
 
 /// What has happened to the guest since [`Watch::take_news`].
@@ -69,6 +71,13 @@ impl Watch {
         }
     }
 
+    /// `query` is called only if no event has shown it.
+    pub(crate) fn is_paused<E>(&self, query: impl FnOnce() -> Result<bool, E>) -> Result<bool, E> {
+        let known = self.seen.lock().is_paused;
+        let found = known.map_or_else(query, Ok)?;
+        Ok(*self.seen.lock().is_paused.get_or_insert(found))
+    }
+
     fn exited(&self, how: String) -> Option<String> {
         let mut seen = self.seen.lock();
         seen.exited = Some(how);
@@ -91,7 +100,8 @@ impl Watch {
                 seen.shut_itself_down = guest && data["reason"] == "guest-shutdown";
             }
             "RESET" => seen.news.was_reset = true,
-            "RESUME" => seen.news.has_resumed = true,
+            "STOP" => seen.is_paused = Some(true),
+            "RESUME" => (seen.news.has_resumed, seen.is_paused) = (true, Some(false)),
             "GUEST_PANICKED" => {
                 return (!seen.quiet)
                     .then(|| "the guest's kernel panicked; see its console for details".to_owned());
