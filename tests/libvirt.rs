@@ -93,14 +93,11 @@ fn its_load_is_recorded(lab: &Lab) -> anyhow::Result<()> {
         let is_loaded = |VmRates { cpus, memory_bytes, written_bytes_per_s, write_latency_ms, .. }| {
             cpus > 0.0 && memory_bytes > 0.0 && written_bytes_per_s > 0.0 && write_latency_ms > Some(0.0)
         };
-        Ok(ranking.vms.iter().any(|of| of.vm == NAME && is_loaded(of.rates)).then_some(()))
-    })?;
-    let metrics = Groups::of(lab, "n1").api()?.text("GET", "/metrics", "")?;
-    ensure!(
-        metrics.contains(&format!(r#"csv_vm_disk_bytes_total{{vm="{NAME}",node="n1",disk="vda""#)),
-        "{metrics}"
-    );
-    Ok(())
+        let metrics = Groups::of(lab, "n1").api()?.text("GET", "/metrics", "")?;
+        let is_exported =
+            metrics.contains(&format!(r#"csv_vm_disk_bytes_total{{vm="{NAME}",node="n1",disk="vda""#));
+        Ok((is_exported && ranking.vms.iter().any(|of| of.vm == NAME && is_loaded(of.rates))).then_some(()))
+    })
 }
 
 /// A guest that was sent to another node, and is not to go on there, comes back from n2 to n1.

@@ -184,7 +184,7 @@ fn a_site_that_gets_no_answer_starts_its_vms_and_stops_them_later() -> Result<()
         .run(FIRST, "refused 'has failed over' vm start web; csvctl site reclaim web; csvctl vm start web")?;
     sites.run(
         SECOND,
-        "within 30 has_states off=1; alerted vm-failed-over; refused 'has failed over' vm start web",
+        "within 30 has_states off=1; alerted vm-failed-over; refused 'has been reclaimed' vm start web",
     )?;
     sites.finish()
 }
@@ -242,5 +242,19 @@ fn a_vm_fails_over_and_back_step_by_step() -> Result<()> {
         "csvctl snapshot schedule set day --vm web --every 1d --keep 1 --backup-to $B --verify-every 1d",
     )?;
     sites.run(FIRST, "csvctl backup verify $B; equal $(listed web length) 1")?;
+    sites.finish()
+}
+
+#[test]
+#[ignore = "needs sshd: make test-backups"]
+fn files_return_to_their_own_paths_and_a_failback_checks_first() -> Result<()> {
+    let sites = Sites::up("Replica")?;
+    sites.run(FIRST, "namesakes_are_replicated")?;
+    let files = "cd /ClusterStorage; find Volume1/ Volume2/ -name '.*' -prune -o -type f -print | sort";
+    let before = sites.run(FIRST, files)?;
+    sites
+        .run(SECOND, "csvctl site failover --force; has_states running=3; a_missing_bridge_stops_nothing")?;
+    sites.run(SECOND, "csvctl site failback --to site1")?;
+    ensure!(sites.run(FIRST, &format!("has_states running=3; {files}"))? == before, "files were renamed");
     sites.finish()
 }

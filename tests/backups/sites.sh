@@ -121,3 +121,24 @@ twenty_vms_are_back() {
 }
 
 has_no_failback_left() { csvctl --json snapshot list --no-usage | jq -en 'input | all((.name | contains("failback") | not) and (.held | not))'; }
+
+namesakes_are_replicated() {
+    for file in {$V,$W}/{disk,both}.img; do put $file 1 16; done
+    add one $V/disk.img --start
+    add two $W/disk.img --start
+    add both $V/both.img --disk $W/both.img --start
+    csvctl snapshot schedule set dr --all-vms --every 10s --keep 2 --replicate-to site2:Replica
+    within 60 is_replicated_since 0
+}
+
+a_missing_bridge_stops_nothing() {
+    ip link add only-here up type bridge
+    csvctl vm stop one
+    csvctl vm set one --set nic=tap,bridge=only-here
+    csvctl vm start one
+    refused 'has no bridge only-here' site failback --to site1 one
+    has_states running=3
+    csvctl vm stop one
+    csvctl vm set one --set nic=user
+    csvctl vm start one
+}

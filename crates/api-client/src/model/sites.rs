@@ -153,6 +153,9 @@ pub struct ReturnedVm {
     /// Identifies the replicas that were sent for it.
     pub set: String,
     pub map: SiteMap,
+    /// The original paths within their volumes of the files that the failover has renamed.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub first_paths: BTreeMap<String, String>,
 }
 
 /// Makes VMs that have failed over to another site this cluster's again, without the data that they have written there.

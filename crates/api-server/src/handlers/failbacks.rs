@@ -15,7 +15,7 @@ use csv_tasks::runner::Job;
 use csv_tasks::sites::give_back::{self, FirstSite};
 use csv_tasks::sites::records::{Lost, Origin, Returned, VmRecord};
 use csv_tasks::sites::{custody, give_up, plan, roster, take_back};
-use csv_tasks::snapshots::replica_set::{ReplicaSet, set_of};
+use csv_tasks::snapshots::replica_set::{ReplicaSet, order_by_paths, set_of};
 use csv_tasks::snapshots::sets::Part;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -35,7 +35,9 @@ fn chosen(db: &ClusterDb, named: &[String]) -> Result<Vec<RosterVm>> {
         }
     }
     let is_chosen = |vm: &RosterVm| match named.is_empty() {
-        true => vm.id.parse().is_ok_and(|id| Origin::of(db, id).is_some()),
+        true => vm.id.parse().is_ok_and(|id| {
+            Origin::of(db, id).is_some_and(|origin| origin.sent.is_some() || custody::lost(db, id).is_none())
+        }),
         false => named.contains(&vm.name),
     };
     let all = Vec::from_iter(roster::of(db).vms.into_iter().filter(is_chosen));
@@ -114,9 +116,10 @@ impl Failback {
     fn returned(&self, db: &ClusterDb, vm: &RosterVm, check: bool) -> Option<ReturnedVm> {
         let id = vm.id.parse().ok()?;
         let set = if check { self.sets.lock().get(&vm.name).copied() } else { give_back::released(db, id) }?;
-        let Origin { was_online, back, .. } = Origin::of(db, id).unwrap_or_default();
+        let Origin { was_online, back, files, .. } = Origin::of(db, id).unwrap_or_default();
         Some(ReturnedVm {
-            vm: RosterVm { online: was_online, ..vm.clone() },
+            vm: RosterVm { online: was_online || check && vm.online, ..vm.clone() },
+            first_paths: files.into_iter().filter_map(|file| Some((file.path, file.first_path?))).collect(),
             set: set.to_string(),
             map: back,
         })
@@ -259,12 +262,12 @@ impl Return {
         }
         let set = ReplicaSet::all(self.replicas.clone()).pop().filter(ReplicaSet::is_complete);
         let set =
-            set.ok_or_else(|| Problem::conflict("the snapshots that were sent for it are missing here"))?;
+            set.ok_or_else(|| Problem::conflict("the snapshots that were sent for it are missing here; to send them again, first run `csvctl site reclaim` at the other site"))?;
         let recovery = RecoverVm::from_replica(&db, (call.name().to_owned(), Mode::Original), &set)?
             .as_reported(Some(&self.order.vm), !self.order.vm.online)
-            .returning(self.set, self.order.map.clone())
+            .returning(self.set, &self.order)
             .checked(call.node(), &db, trust)?;
-        if check { Ok(false.into()) } else { call.begin(&recovery) }
+        if check { recovery.check_bridges().map(|()| false.into()) } else { call.begin(&recovery) }
     }
 }
 
@@ -273,8 +276,7 @@ pub(crate) fn take_back(call: &Call, SiteReturn { from, vms, check, trust }: Sit
     call.node().check_level(FLEET_LEVEL)?;
     let (names, received) =
         (Vec::from_iter(vms.iter().map(|of| of.vm.name.clone())), plan::replicas(call.node(), &db, None)?);
-    let after = vms.iter().map(|of| (of.vm.name.clone(), of.vm.start_after.clone())).collect();
-    let in_order = Selection { after, ..Selection::of(&names, WIDTH, "") };
+    let mut after = vms.iter().map(|of| (of.vm.name.clone(), of.vm.start_after.clone())).collect();
     let uuid = |text: &str| {
         text.parse::<Uuid>()
             .map_err(|error| Problem::invalid(format!("the ID {text:?} is not a UUID: {error}")))
@@ -285,6 +287,8 @@ pub(crate) fn take_back(call: &Call, SiteReturn { from, vms, check, trust }: Sit
         Ok((order.vm.name.clone(), Return { order, id, set, replicas }))
     };
     let all = vms.into_iter().map(prepare).collect::<Result<BTreeMap<_, _>>>()?;
+    order_by_paths(names.iter().map(|name| (name, all[name].replicas.as_slice())), &mut after);
+    let in_order = Selection { after, ..Selection::of(&names, WIDTH, "") };
     let title = format!(
         "{} {} VMs from {from}",
         if check { "Prepare the return of" } else { "Take back" },

@@ -16,7 +16,7 @@ use csv_tasks::sites::plan::{self, Candidate, Liveness};
 use csv_tasks::sites::records::{TestVm, VmRecord};
 use csv_tasks::sites::roster::{self, Record};
 use csv_tasks::sites::{custody, give_up, isolation, map};
-use csv_tasks::snapshots::replica_set::ReplicaSet;
+use csv_tasks::snapshots::replica_set::{ReplicaSet, order_by_paths};
 use csv_tasks::snapshots::replicas;
 use csv_tasks::snapshots::sets::Part;
 use csv_tasks::{LOOK_EVERY, Running, edits, volumes};
@@ -30,6 +30,8 @@ const RECORDS_PER_COMMIT: usize = 64;
 pub(crate) fn accept_roster(call: &Call, roster: SiteRoster) -> Result<TakenVms> {
     let (node, db) = (call.node(), call.node().fresh_db()?);
     node.check_level(FLEET_LEVEL)?;
+    let has_changed = node.order_all(&db, roster::tie_breaks(&db, &roster))?;
+    let db = if has_changed { node.fresh_db()? } else { db };
     // While the replicas cannot be listed, every record stays.
     let received = std::cell::LazyCell::new(|| plan::replicas(node, &db, None));
     let has_replica = |id| {
@@ -94,6 +96,11 @@ fn skipped(of: &Candidate, db: &ClusterDb, is_test: bool) -> Option<&'static str
     match if is_test { of.reported_action() } else { of.action(db) } {
         FailoverAction::Removed => Some("removed at the other site"),
         FailoverAction::NoReplica => Some("without a replica"),
+        FailoverAction::Present
+            if db.resources.get(&of.name).is_some_and(|vm| custody::check_held(db, vm).is_err()) =>
+        {
+            Some("handed to the other site (see `csvctl site reclaim`)")
+        }
         FailoverAction::Present => Some("belongs to this cluster"),
         FailoverAction::Create => is_test.then_some("stopped at the other site"),
         FailoverAction::Start => None,
@@ -197,7 +204,11 @@ pub(crate) fn fail_over(call: &Call, order: SiteFailover) -> Result<Change> {
     }
     let names = Vec::from_iter(chosen.iter().map(|of| of.name.clone()));
     let title = format!("{} {} VMs", if is_test { "Test the failover of" } else { "Fail over" }, names.len());
-    let after = chosen.iter().map(|of| (of.name.clone(), of.start_after().to_vec())).collect();
+    let mut after = chosen.iter().map(|of| (of.name.clone(), of.start_after().to_vec())).collect();
+    order_by_paths(
+        chosen.iter().filter_map(|of| Some((&of.name, of.replicas.last()?.parts.as_slice()))),
+        &mut after,
+    );
     let selection = Selection { after, ..Selection::of(&names, WIDTH, "") };
     batches::in_phases(call, title, names, move |batch| {
         if !is_test && order.force != Some(true) {

@@ -2,7 +2,7 @@
 
 use super::{Destination, Digests, Token, Transfer, digests, id_of, newest_base};
 use crate::pace::Pace;
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use csv_api_client::model::{Problem, Retention, Snapshot};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -91,6 +91,7 @@ impl Peer {
             return Ok(output.stdout);
         }
         errors.rewind().and_then(|()| errors.take(COMPLAINT_BYTES_MAX).read_to_end(&mut said))?;
+        ensure!(!said.trim_ascii().is_empty(), "{failure}: the connection has ended ({})", output.status);
         bail!("{failure}: {}", String::from_utf8_lossy(&said).trim().trim_start_matches("csvctl: "))
     }
 

@@ -244,12 +244,12 @@ impl RecoverVm {
     fn homes(&self, task: &Running, db: &ClusterDb) -> Result<Renames> {
         let mut homes = Renames::new();
         for file in &self.saved {
-            let mut home = paths::absolute(task, &file.volume, &file.path).display().to_string();
+            let mut home = paths::absolute(task, &file.volume, self.home_of(file)).display().to_string();
             // Linked clones may be restored at the same time, so each names its backing files after itself.
             if self.mode != Mode::Original
                 || self.label.backing_files().any(|backing| *backing == file.original)
             {
-                home = vm_copy::clone_path(&home, &self.label.name, &self.name);
+                home = vm_copy::clone_path(&without_restore_suffix(&home), &self.label.name, &self.name);
             }
             // Files of several volumes may have one path.
             while homes.values().any(|other| *other == home) {
@@ -512,6 +512,13 @@ impl RecoverVm {
             }),
         })
     }
+}
+
+/// Keeps the name of a copy from growing with each restore.
+fn without_restore_suffix(path: &str) -> String {
+    let (directory, name) = path.rsplit_once('/').unwrap_or_default();
+    let Some((stem, suffix)) = name.split_once("-restored-20") else { return path.to_owned() };
+    format!("{directory}/{stem}{}", suffix.rfind('.').map_or("", |at| &suffix[at..]))
 }
 
 fn helper<T: serde::de::DeserializeOwned>(task: &Running, job: VmFilesJob) -> Result<T> {

@@ -1,6 +1,6 @@
 //! Whether this cluster has a VM, or another site does. Nothing here does I/O.
 
-use super::records::{Lost, VmRecord};
+use super::records::{Lost, Origin, VmRecord};
 use crate::edits::{has_neighbour, is_wanted};
 use crate::snapshots::schedule::{Plan, load};
 use crate::{Result, names};
@@ -63,15 +63,43 @@ pub fn surrender(db: &ClusterDb, id: Uuid, new: &Lost) -> Vec<Command> {
     is_news.then(|| new.stored(id)).into_iter().chain(is_wanted(db, vm).then_some(stop)).collect()
 }
 
-/// Refuses a VM whose disks here are stale.
+/// How another site has come to have a VM.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Departure {
+    Failover,
+    Failback,
+    Reclaim,
+}
+
+impl Departure {
+    fn of(db: &ClusterDb, vm: Uuid) -> Option<(String, Departure)> {
+        let site = lost(db, vm)?.site;
+        Some(match Origin::of(db, vm) {
+            None => (site, Departure::Failover),
+            Some(Origin { sent: Some(_), .. }) => (site, Departure::Failback),
+            Some(_) => (site, Departure::Reclaim),
+        })
+    }
+
+    /// What follows "has" and comes before the site, and what to do about `vm`.
+    fn words(self, vm: &str) -> (&'static str, String) {
+        let (what, next) = match self {
+            Departure::Failover => ("failed over to", "Run `csvctl site failback` at that site."),
+            Departure::Failback => ("been handed back to", "Repeat `csvctl site failback` here."),
+            Departure::Reclaim => ("been reclaimed by", "Remove the copy here."),
+        };
+        (
+            what,
+            format!("{next} If that site's copy is lost or unwanted, run `csvctl site reclaim {vm}` here."),
+        )
+    }
+}
+
+/// Refuses a VM that another site has.
 pub fn check_held(db: &ClusterDb, vm: &Resource) -> Result<()> {
-    let Some(Lost { site, .. }) = lost(db, db.vm_id(vm)) else { return Ok(()) };
-    let detail = format!("{} has failed over to {site}, so its disks here are stale", vm.name);
-    let next = format!(
-        "Return it with `csvctl site failback` there. If that site's copy is lost or unwanted, run `csvctl site reclaim {}` here.",
-        vm.name
-    );
-    Err(Problem::new(ProblemKind::Conflict, detail, &next))
+    let Some((site, departure)) = Departure::of(db, db.vm_id(vm)) else { return Ok(()) };
+    let (what, next) = departure.words(&vm.name);
+    Err(Problem::new(ProblemKind::Conflict, format!("{} has {what} {site}", vm.name), &next))
 }
 
 pub(crate) fn check_backup(db: &ClusterDb, view: &GroupView, vm: &Resource) -> Result<()> {
@@ -104,15 +132,17 @@ pub(crate) fn alerts(db: &ClusterDb) -> Vec<Alert> {
         pending: false,
     };
     let mut away = Vec::from_iter(
-        names::machines(db).filter_map(|vm| Some((lost(db, db.vm_id(vm))?.site, vm.name.as_str()))),
+        names::machines(db).filter_map(|vm| Some((Departure::of(db, db.vm_id(vm))?, vm.name.as_str()))),
     );
     away.sort();
-    let failed_over = away.chunk_by(|a, b| a.0 == b.0).map(|vms| {
-        let (site, names) = (&vms[0].0, names::told(vms.iter().map(|(_, name)| *name)));
-        let text = format!(
-            "These VMs have failed over to {site}, and are neither started nor backed up here: {names}"
-        );
-        alert(AlertKind::VmFailedOver, site, text, "Run `csvctl site failback` at that site to return them.")
+    // An alert is identified by its site, so it describes the first kind of departure.
+    let failed_over = away.chunk_by(|a, b| a.0.0 == b.0.0).map(|vms| {
+        let (site, departure) = &vms[0].0;
+        let same = vms.iter().filter(|(of, _)| of.1 == *departure).map(|(_, name)| *name);
+        let ((what, next), names) = (departure.words("VM"), names::told(same));
+        let text =
+            format!("These VMs have {what} {site}, and are neither started nor backed up here: {names}");
+        alert(AlertKind::VmFailedOver, site, text, &next)
     });
     let watches = db.properties_with(WATCH_KEY).filter_map(|(key, _)| load::<Watch>(db, key));
     let unanswered = watches.filter(|watch| watch.is_unanswered).map(|Watch { host, .. }| {

@@ -58,6 +58,9 @@ pub struct Home {
     pub volume: String,
     pub path: String,
     pub first_volume: String,
+    /// Its path there, if that differs.
+    #[serde(default)]
+    pub first_path: Option<String>,
 }
 
 /// This cluster has taken the VM back.

@@ -1,6 +1,6 @@
 //! The list of its VMs that a cluster sends to its second site, and the records that the second site keeps of it. Nothing here does I/O.
 
-use super::custody::site_failovers;
+use super::custody::{lost, site_failovers, taking_over};
 use super::records::{Lost, Origin, TestVm, VmRecord};
 use crate::edits::is_wanted;
 use crate::snapshots::schedule::load;
@@ -67,12 +67,25 @@ pub fn taken(db: &ClusterDb, roster: &SiteRoster) -> TakenVms {
 /// The VMs that had failed over to this cluster, and that the roster's cluster has taken over since.
 #[must_use]
 pub fn reclaimed(db: &ClusterDb, roster: &SiteRoster) -> Vec<(Uuid, Lost)> {
-    let lost = |vm: &RosterVm| {
+    let news = |vm: &RosterVm| {
         let id = vm.id.parse().ok().filter(|id| Origin::of(db, *id).is_some())?;
         let count = vm.site_failovers.filter(|count| Some(*count) > site_failovers(db, id))?;
         Some((id, Lost { site: roster.name.clone(), site_failovers: count }))
     };
-    roster.vms.iter().filter_map(lost).collect()
+    roster.vms.iter().filter_map(news).collect()
+}
+
+/// Where both sites have taken a VM over without hearing of each other, their counts are equal. These commands let the failover win.
+#[must_use]
+pub fn tie_breaks(db: &ClusterDb, roster: &SiteRoster) -> Vec<Command> {
+    let tied = |vm: &RosterVm| {
+        let id = vm.id.parse().ok().filter(|id| Origin::of(db, *id).is_some())?;
+        let is_held = vm.site_failovers == site_failovers(db, id)
+            && db.vm_by_id(id).is_some()
+            && lost(db, id).is_none();
+        is_held.then(|| taking_over(db, id, None))
+    };
+    roster.vms.iter().filter_map(tied).collect()
 }
 
 /// When a cluster last reported, by this cluster's clock.
@@ -139,6 +152,22 @@ pub fn accept(
 mod tests {
     use super::*;
     use csv_node_tools::testbed::Bed;
+
+    #[test]
+    fn only_one_site_keeps_a_vm_whatever_the_counts_are() {
+        let mut bed = Bed::nodes(1);
+        bed.machine("web", 1);
+        let id = bed.db.vm_id(&bed.db.resources["web"]);
+        bed.ok(Origin::default().stored(id));
+        bed.ok(taking_over(&bed.db, id, Some(1)));
+        for (reported, expected) in [(1, (1, 0)), (2, (1, 0)), (4, (0, 1))] {
+            let mut roster = of(&bed.db);
+            roster.vms[0].site_failovers = Some(reported);
+            tie_breaks(&bed.db, &roster).into_iter().for_each(|command| _ = bed.ok(command));
+            let found = (taken(&bed.db, &roster).site_failovers.len(), reclaimed(&bed.db, &roster).len());
+            assert_eq!(found, expected, "{reported}");
+        }
+    }
 
     #[test]
     fn a_roster_of_700_vms_fits_into_a_request() {

@@ -38,6 +38,20 @@ pub fn is_one_of_several(label: &Label) -> bool {
     files.any(|original| path_in(label, original).is_none())
 }
 
+/// Makes each VM wait for the last one before it that has a file at the same place, since only one of them can get that path.
+pub fn order_by_paths<'a>(
+    vms: impl Iterator<Item = (&'a String, &'a [Part])>,
+    after: &mut BTreeMap<String, Vec<String>>,
+) {
+    let mut last = BTreeMap::new();
+    for (vm, parts) in vms {
+        let places =
+            parts.iter().flat_map(|part| part.label().paths.iter().map(move |path| (&part.volume, path)));
+        let earlier = places.filter_map(|place| last.insert(place, vm)).filter(|other| *other != vm);
+        after.entry(vm.clone()).or_default().extend(earlier.cloned());
+    }
+}
+
 impl ReplicaSet {
     /// Oldest first. The order of arrival decides, since the source's clock may be wrong, but each volume has its own.
     #[must_use]

@@ -7,10 +7,11 @@ use crate::snapshots::replica_set::{ReplicaSet, place_of};
 use crate::snapshots::store::Store;
 use crate::snapshots::vm::Policies;
 use crate::{Result, Running, names, paths, templates};
-use csv_api_client::model::{Problem, ProblemKind, RosterVm, SiteMap};
+use csv_api_client::model::{Problem, ProblemKind, ReturnedVm, RosterVm, SiteMap};
 use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL, GroupPolicy, POLICY_LIST_MAX};
 use csv_file_helper::backup::SavedFile;
 use csv_types::snapshot::{Key, Request};
+use csv_vm::fit::{self, Need};
 use csv_vm::references::{Network, References};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -34,6 +35,8 @@ pub(super) struct Site {
     test_id: Option<Uuid>,
     /// The set of replicas that a failback has sent.
     returned_set: Option<Uuid>,
+    /// For a failback, the original paths of the files that the failover has renamed.
+    first_paths: BTreeMap<String, String>,
     /// The count that the other site has last reported. It can be ahead of the replica's.
     reported_failovers: Option<u32>,
 }
@@ -69,6 +72,7 @@ impl RecoverVm {
         }
         let existing = label.id.filter(|id| mode == Mode::Original && db.vm_by_id(*id).is_some());
         if existing.is_some_and(|id| label.site_failovers <= custody::site_failovers(db, id)) {
+            existing.and_then(|id| db.vm_by_id(id)).map_or(Ok(()), |vm| custody::check_held(db, vm))?;
             let detail = format!(
                 "{name} belongs to this cluster, and may have newer data than its replica {snapshot}"
             );
@@ -110,9 +114,30 @@ impl RecoverVm {
 
     /// For a failback, which brings its own map.
     #[must_use]
-    pub fn returning(mut self, set: Uuid, map: SiteMap) -> RecoverVm {
-        (self.site.returned_set, self.site.map) = (Some(set), map);
+    pub fn returning(mut self, set: Uuid, vm: &ReturnedVm) -> RecoverVm {
+        self.site.returned_set = Some(set);
+        (self.site.map, self.site.first_paths) = (vm.map.clone(), vm.first_paths.clone());
         self
+    }
+
+    /// Refuses a built-in VM that is to start, and needs a bridge that this node lacks.
+    pub fn check_bridges(&self) -> Result<()> {
+        if !self.starts() || self.label.kind != names::MACHINE {
+            return Ok(());
+        }
+        let mut properties = self.label.properties.clone();
+        let bridges = map::bridges(&self.site.map, &References::of_properties(&properties).bridges);
+        Network::Mapped(bridges).apply(&mut properties, &[]);
+        let mut needs = fit::needs_of_machine(&properties);
+        needs.retain(|need| matches!(need, Need::Bridge { .. }));
+        fit::Host::default().obstacle(&needs).map_or(Ok(()), |lack| {
+            Err(Problem::conflict(format!("this site {lack}; create it here, or give the VM another")))
+        })
+    }
+
+    /// Where a file belongs on its volume.
+    pub(super) fn home_of<'a>(&'a self, file: &'a SavedFile) -> &'a str {
+        self.site.first_paths.get(&file.path).unwrap_or(&file.path)
     }
 
     pub(super) fn highest_count(&self) -> Option<u32> {
@@ -163,11 +188,9 @@ impl RecoverVm {
             self.site.network = Some(Network::Mapped(bridges));
         }
         for path in &found.read_only_disks {
-            let Some(mapped) =
-                map::path(&self.site.map, path.as_ref()).or_else(|| self.stand_in(task, db, path))
-            else {
-                continue;
-            };
+            let mapped = map::path(&self.site.map, path.as_ref());
+            let wanted = mapped.as_ref().map_or(path.clone(), |mapped| mapped.display().to_string());
+            let Some(mapped) = self.stand_in(task, db, &wanted).or(mapped) else { continue };
             self.site.back.paths.insert(mapped.display().to_string(), path.clone());
             self.renames.entry(path.clone()).or_insert(mapped.display().to_string());
         }
@@ -207,7 +230,9 @@ impl RecoverVm {
         }
         let home = |(original, file): (&String, &csv_file_helper::files::Staged)| {
             let first_volume = self.site.parts.get(original)?.1.clone()?;
-            Some(Home { volume: file.volume.clone(), path: file.path.clone(), first_volume })
+            let saved = self.saved.iter().find(|saved| saved.original == *original)?;
+            let first_path = Some(saved.path.clone()).filter(|path| *path != file.path);
+            Some(Home { volume: file.volume.clone(), path: file.path.clone(), first_volume, first_path })
         };
         let Origin { mut held, mut back, sent, .. } = Origin::of(db, id).unwrap_or_default();
         held.extend(Vec::from_iter(self.parts().into_iter().filter(|part| !held.contains(part))));
