@@ -76,7 +76,7 @@ function Ranked({ metric, period }: { metric: Metric; period: Period }): ReactNo
           <p className="subtle">
             {period.lastS
               ? "Means over the time that each VM ran. The peak is its busiest minute."
-              : "Means over the last ten seconds."}{" "}
+              : "Means over the last 10 to 20 s."}{" "}
             100% is one busy CPU.
           </p>
           <List<Schemas["RankedVm"]>

@@ -21,7 +21,7 @@ pub(crate) struct PeriodArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct TopArgs {
-    /// What to rank by. Without --last and --until, the load is that of the last ten seconds.
+    /// What to rank by. Without --last and --until, the load is that of the last 10 to 20 s.
     #[arg(long, default_value = "cpu", value_parser = ["cpu", "memory", "network", "iops", "throughput", "latency", "space"])]
     sort: String,
     /// Show what takes the space of this volume; implies --sort space.

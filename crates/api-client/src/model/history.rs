@@ -123,7 +123,7 @@ pub struct RankingQuery {
     #[serde(default, deserialize_with = "typed::keyword")]
     #[param(value_type = Option<String>)]
     pub sort: Option<LoadMetric>,
-    /// The length of the period, up to 8 days. Without it and `until_unix_ms`, each running VM's last ten seconds count.
+    /// The length of the period, up to 8 days. Without it and `until_unix_ms`, each running VM's last 10 to 20 s count.
     pub last_s: Option<u32>,
     /// The end of the period. Defaults to now.
     pub until_unix_ms: Option<u64>,

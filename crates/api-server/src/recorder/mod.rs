@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 pub(crate) const SAMPLE_EVERY: Duration = Duration::from_secs(10);
+/// With more VMs, a node samples each in every second round, because a sample costs 2 ms of CPU time.
+const VMS_PER_ROUND_MAX: usize = 25;
 /// For each round. One that waits for a guest or a volume stays with that, and the next round continues without them.
 const WORKERS: usize = 4;
 /// `/metrics` omits older counters.
@@ -85,6 +87,12 @@ impl Recorder {
         let is_moving =
             |subject: &Subject| matches!(subject, Subject::Vm(vm) if views::vm_state(db, vm) == "moving");
         subjects.retain(|id, subject| !state.in_progress.contains(id) && !is_moving(subject));
+        let is_vm = |subject: &Subject| matches!(subject, Subject::Vm(_));
+        if subjects.values().filter(|subject| is_vm(subject)).count() > VMS_PER_ROUND_MAX {
+            let is_recent =
+                |id: &Uuid| state.last.get(id).is_some_and(|(_, at)| at.elapsed() < SAMPLE_EVERY * 3 / 2);
+            subjects.retain(|id, subject| !(is_vm(subject) && is_recent(id)));
+        }
         state.queue = subjects;
         for _ in 0..WORKERS.min(state.queue.len()) {
             let (own, node) = (self.clone(), node.clone());
