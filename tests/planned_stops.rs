@@ -114,6 +114,31 @@ fn a_guest_survives_an_outage_of_either_end_of_its_migration() -> anyhow::Result
 }
 
 #[test]
+fn a_migration_that_is_cancelled_while_its_target_prepares_leaves_no_qemu_there() -> anyhow::Result<()> {
+    let lab = lab("cancelled-move")?;
+    add_vm(&lab, "vm", " --memory 32 --node n3 --start")?;
+    lab.ctl("n1", &["vm", "move", "vm", "--to", "n2"])?;
+    for _ in 0..3 {
+        // The resource host gets the order to open the VM and the order to clean it up at once.
+        let host = lab.sh("n3", "pgrep -x csv-rhs")?;
+        lab.sh("n3", &format!("kill -STOP {host}"))?;
+        let cancelled = lab.sh(
+            "n1",
+            "timeout 2 csvctl vm move vm --to n3 || csvctl task cancel $(csvctl task list | awk '/running/ { print $1 }')",
+        );
+        lab.sh("n3", &format!("kill -CONT {host}")).and(cancelled)?;
+        std::thread::sleep(Duration::from_secs(2));
+        wait::until("the QEMU on n3 to end", Duration::from_secs(20), || {
+            lab.sh("n3", "! pgrep -lx vm-vm").map(|_| Some(()))
+        })?;
+    }
+    lab.ctl("n1", &["vm", "move", "vm", "--to", "n3"])?;
+    ensure!(lives(&lab, "vm")? == (1, 0));
+    lab.ctl("n1", &["vm", "stop", "vm", "--kill"])?;
+    lab.finish()
+}
+
+#[test]
 fn a_vm_goes_only_to_nodes_that_have_its_bridge() -> anyhow::Result<()> {
     let lab = lab("fit")?;
     let bridge = "ip link add vmbr mtu 9000 type bridge && ip link set vmbr up";

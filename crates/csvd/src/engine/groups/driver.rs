@@ -251,9 +251,17 @@ impl Driver {
                 self.ask_paused(&resource, entry, reply)
             }
             News::Ask { what, reply } => self.ask(what, reply),
+            News::Expect { reply, .. } if self.finishing => {
+                let _gone = reply.send(Err("this node is stopping".to_owned()));
+            }
             News::Expect { group, generation, paused, reply } => {
                 self.expect(group, generation, paused, reply);
             }
+            // A later step would start something between the cleanup's terminate and its close, and nothing would end that.
+            News::Prepare { group, generation, reply, .. } if !self.expects(&group, generation) => {
+                let _gone = reply.send(Err(format!("the move of group {group} was cancelled")));
+            }
+            News::Prepare { what, reply, .. } => self.ask(what, reply),
             News::Unexpect { group, generation } => self.unexpect(&group, generation),
             News::CaughtUp(done) => {
                 self.caught_up = done && self.standing == Standing::In;
@@ -349,9 +357,8 @@ impl Driver {
         for name in gone {
             self.stop(&name, "this node no longer owns the group");
         }
-        self.check_incoming();
-        self.find_incoming();
         if self.finishing {
+            self.incoming.clear();
             // A guest that is being sent is taken back first, or it would be ended on both nodes.
             self.call_moves_off();
             let names: Vec<String> =
@@ -359,6 +366,8 @@ impl Driver {
             names.iter().for_each(|name| self.feed(name, Input::Release));
             return;
         }
+        self.check_incoming();
+        self.find_incoming();
         for (name, config) in mine {
             // A guest that was paused during its handover resumes only when that can no longer be committed.
             let is_undecided = self.migrating.contains(&name) && !self.driven.contains_key(&name);

@@ -81,8 +81,18 @@ impl Driver {
         let _gone = reply.send(answer);
     }
 
+    /// Whether this node still waits for the group, which it does not own yet.
+    pub(super) fn expects(&self, group: &str, generation: u64) -> bool {
+        self.has_incoming(group, generation)
+            && comes(&self.engine.db.read(), group, generation, self.engine.me())
+    }
+
+    fn has_incoming(&self, group: &str, generation: u64) -> bool {
+        self.incoming.get(group).is_some_and(|incoming| incoming.generation == generation)
+    }
+
     pub(super) fn unexpect(&mut self, group: &str, generation: u64) {
-        if self.incoming.get(group).is_some_and(|incoming| incoming.generation == generation) {
+        if self.has_incoming(group, generation) {
             self.incoming.remove(group);
         }
     }

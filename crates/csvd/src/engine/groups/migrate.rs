@@ -406,20 +406,26 @@ async fn prepare(
     machine: &str,
     hardware: Value,
 ) -> Result<Value, String> {
+    let step = async |what: What, limit: Duration| {
+        let (reply, answer) = tokio::sync::oneshot::channel();
+        engine.groups.send(News::Prepare { group: name.to_owned(), generation, what, reply })?;
+        super::answered(answer, limit).await
+    };
     for (spec, own_host) in to_prepare(engine, name, generation, machine)? {
         let resource = spec.name.clone();
         let shared = is_shared(&spec.kind);
-        engine.groups.ask(What::Open { spec: Box::new(spec), own_host }, QUICK).await?;
+        step(What::Open { spec: Box::new(spec), own_host }, QUICK).await?;
         if shared {
             let online = What::Call { resource: resource.clone(), entry: Entry::Online };
-            engine.groups.ask(online, PREPARE_LIMIT).await.map_err(|why| format!("{resource}: {why}"))?;
+            step(online, PREPARE_LIMIT).await.map_err(|why| format!("{resource}: {why}"))?;
         }
     }
     let from = engine.db.read().groups.get(name).and_then(|group| group.owner);
     let listen = engine.addr_for_moves(from).ok_or("this node has no address")?.to_string();
     // A resource host of the previous release uses certificates unless it is asked for a key.
     let arguments = json!({ "listen": listen, "hardware": hardware, "with_key": true });
-    engine.groups.control(machine, "incoming", arguments, PREPARE_LIMIT).await
+    let entry = Entry::Control { verb: "incoming".to_owned(), arguments };
+    step(What::Call { resource: machine.to_owned(), entry }, PREPARE_LIMIT).await
 }
 
 /// What several nodes may have, then the machine.

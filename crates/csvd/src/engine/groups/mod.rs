@@ -90,7 +90,9 @@ enum News {
         paused: Option<String>,
         reply: Reply,
     },
-    /// It does not.
+    /// A step of the preparation for that group, which is refused once the group is no longer expected.
+    Prepare { group: String, generation: u64, what: What, reply: Reply },
+    /// It does not arrive.
     Unexpect { group: String, generation: u64 },
     /// The database has all that was decided before it was asked.
     CaughtUp(bool),
@@ -250,12 +252,6 @@ impl Groups {
             .map_err(|_| "csvd is too busy with resource operations; try again".to_owned())
     }
 
-    async fn ask(&self, what: What, limit: Duration) -> Result<Value, String> {
-        let (reply, answer) = oneshot::channel();
-        self.send(News::Ask { what, reply })?;
-        answered(answer, limit).await
-    }
-
     /// The entry point `control` of a resource that is open here.
     pub(crate) async fn control(
         &self,
@@ -268,7 +264,9 @@ impl Groups {
             return Err(format!("the verb \"{verb}\" is reserved for the cluster; use \"pause\""));
         }
         let entry = Entry::Control { verb: verb.to_owned(), arguments };
-        self.ask(What::Call { resource: resource.to_owned(), entry }, limit).await
+        let (reply, answer) = oneshot::channel();
+        self.send(News::Ask { what: What::Call { resource: resource.to_owned(), entry }, reply })?;
+        answered(answer, limit).await
     }
 
     /// Is nothing of any group left on this node, apart from paused guests?
