@@ -4,10 +4,13 @@
 //! that clones, backups and replicas would have to carry, and both ends of a migration build the same.
 
 use super::stable;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use csv_resource_api::api::{Form, Property, address_with_prefix};
 use csv_resource_api::settings::{Properties, flag, list, optional, text};
 use rustix::fs::{MemfdFlags, memfd_create};
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::IpAddr;
@@ -103,15 +106,38 @@ fn document(properties: &Properties, name: &str) -> Option<String> {
         .map(|typed| format!("{}\n", typed.trim_start_matches('\u{feff}').replace("\r\n", "\n")))
 }
 
+/// A key consists of its type and at least one more string, each after its length (RFC 4253, section 6.6).
+fn is_whole_key(kind: &str, base64: &str) -> bool {
+    let Ok(bytes) = BASE64_STANDARD.decode(base64) else { return false };
+    let (mut rest, mut strings) = (&bytes[..], Vec::new());
+    while let Some((string, tail)) = rest
+        .split_first_chunk()
+        .and_then(|(length, tail)| tail.split_at_checked(u32::from_be_bytes(*length) as usize))
+    {
+        strings.push(string);
+        rest = tail;
+    }
+    rest.is_empty() && strings.len() > 1 && strings[0] == kind.as_bytes()
+}
+
+/// cloud-init logs a document that it cannot parse, and boots the guest without it.
+fn check_yaml(name: &str, document: Option<&String>) -> Result<(), String> {
+    let parsed =
+        document.map(|text| serde_norway::from_str::<Option<BTreeMap<String, IgnoredAny>>>(text)).transpose();
+    parsed
+        .map(drop)
+        .map_err(|error| format!("{name} is not valid YAML, so the guest would ignore it: {error}"))
+}
+
 fn ssh_keys(properties: &Properties) -> Result<Vec<String>, String> {
     let text = document(properties, SSH_KEYS).unwrap_or_default();
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let key = |(at, line): (usize, &str)| {
         let is_type = |word: &str| ["ssh-", "ecdsa-", "sk-"].iter().any(|start| word.starts_with(start));
-        let mut words = line.split_whitespace().skip_while(|word| !is_type(word));
+        let words = Vec::from_iter(line.split_whitespace());
         // The line is not shown, because it may be a private key.
-        words.nth(1).filter(|data| data.starts_with("AAAA")).map(|_| line.to_owned()).ok_or_else(|| {
-            format!("{SSH_KEYS}: key {} is not a public key in OpenSSH's format; use a file such as id_ed25519.pub", at + 1)
+        words.windows(2).any(|pair| is_type(pair[0]) && is_whole_key(pair[0], pair[1])).then(|| line.to_owned()).ok_or_else(|| {
+            format!("{SSH_KEYS}: key {} is not a complete public key in OpenSSH's format; use a file such as id_ed25519.pub", at + 1)
         })
     };
     lines.enumerate().map(key).collect()
@@ -188,7 +214,13 @@ impl CloudInit {
                 "an address or name server ({ADDRESS}, {DNS}) needs a network card; give the VM or its template one"
             )
         } else {
-            return Ok(());
+            let is_config = |data: &&String| {
+                data.lines()
+                    .next()
+                    .is_some_and(|first| first.trim_end().eq_ignore_ascii_case("#cloud-config"))
+            };
+            return check_yaml(USER_DATA, self.user_data.as_ref().filter(is_config))
+                .and(check_yaml(NETWORK_CONFIG, self.network_config.as_ref()));
         };
         Err(wrong)
     }
@@ -260,6 +292,8 @@ mod tests {
     use csv_resource_api::testbed::properties;
     use std::io::Read;
 
+    const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+
     fn read(pairs: &[(&str, &str)]) -> Result<CloudInit, String> {
         CloudInit::read(&properties(&[&[(ENABLED, "true")], pairs].concat()), true).map(Option::unwrap)
     }
@@ -280,7 +314,7 @@ mod tests {
     #[test]
     fn the_seed_holds_the_settings_as_text() {
         let settings = read(&[
-            (SSH_KEYS, "\u{feff}ssh-ed25519 AAAAC3 a: \"b\"\r\n\r\n# old\r\nssh-rsa AAAAB3\r\n"),
+            (SSH_KEYS, &format!("\u{feff}{KEY} a: \"b\"\r\n\r\n# old\r\nno-pty {KEY}\r\n")),
             (ADDRESS, "10.0.0.5/24, fd00::5/64"),
             (GATEWAY, "fd00::1,10.0.0.1"),
             (DNS, "10.0.0.2,example.org"),
@@ -288,7 +322,7 @@ mod tests {
         ])
         .unwrap();
         let own = meta(&settings, ("web_1", "u"));
-        assert_eq!(own["public-keys"], json!(["ssh-ed25519 AAAAC3 a: \"b\"", "ssh-rsa AAAAB3"]));
+        assert_eq!(own["public-keys"], json!([format!("{KEY} a: \"b\""), format!("no-pty {KEY}")]));
         assert_eq!(own["local-hostname"], "web-1");
         assert_eq!(file(&settings, ("web", "u"), "user-data"), "#!/bin/sh\necho 1\n");
         let network: Value = file(&settings, ("web", "u"), "network-config").parse().unwrap();
@@ -308,6 +342,18 @@ mod tests {
     }
 
     #[test]
+    fn documents_that_cloud_init_reads_are_accepted() {
+        for data in [
+            "#cloud-config",
+            "#cloud-config\na: 1\na: 2\nruncmd: [\n ls\n]\nb: &x !!binary YQ==\nc: *x\n1: d",
+            "#cloud-config-archive\n- content: a",
+            "## template: jinja\n#cloud-config\n{% if a %}",
+        ] {
+            read(&[(USER_DATA, data)]).unwrap();
+        }
+    }
+
+    #[test]
     fn settings_that_a_guest_would_ignore_are_refused() {
         let long = format!("#!{}", "x".repeat(BYTES_MAX - 2));
         assert_eq!(file(&read(&[(USER_DATA, &long)]).unwrap(), ("a", "u"), "user-data").len(), BYTES_MAX + 1);
@@ -315,6 +361,11 @@ mod tests {
             &[(USER_DATA, "packages: [nginx]")][..],
             &[(USER_DATA, &format!("{long}x"))],
             &[(SSH_KEYS, "-----BEGIN OPENSSH PRIVATE KEY-----\nSECRET")],
+            &[(SSH_KEYS, &KEY[..KEY.len() - 4])],
+            &[(SSH_KEYS, &KEY.replace("ssh-ed25519", "ssh-rsa"))],
+            &[(USER_DATA, "#cloud-config\npackages:\n\t- nginx")],
+            &[(USER_DATA, "#cloud-config\n- nginx")],
+            &[(NETWORK_CONFIG, "version: 2\n  ethernets: {")],
             &[(ADDRESS, "10.0.0.5")],
             &[(GATEWAY, "10.0.0.1")],
             &[(DNS, "10.0.0.300")],
