@@ -123,10 +123,7 @@ pub(crate) fn briefly<T: DeserializeOwned>(node: &dyn Backend, job: BackupJob) -
 }
 
 pub(crate) fn within<T: DeserializeOwned>(node: &dyn Backend, job: BackupJob, limit_s: u32) -> Result<T> {
-    in_helper(node, "", Operation::Backup(Box::new(job)), limit_s).map_err(|problem| Problem {
-        detail: problem.detail.replace("the volume did not", "the directory of the backups did not"),
-        ..problem
-    })
+    in_helper(node, "", Operation::Backup(Box::new(job)), limit_s)
 }
 
 pub(crate) fn at_length<T: DeserializeOwned>(task: &Running, doing: &str, job: BackupJob) -> Result<T> {

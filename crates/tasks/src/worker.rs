@@ -93,6 +93,7 @@ fn supervise_helper<T: DeserializeOwned>(
     // A comparison may wait for hours until the other side has read its copy.
     let is_watched = limit_s == COPY_LIMIT_S
         && !matches!(&operation, Operation::Replication(job) if matches!(**job, LinkJob::Compare { .. }));
+    let overdue = overdue(&operation, limit_s);
     let job = Job { mount_dir: node.config().mount_dir.clone(), volume: volume.to_owned(), operation };
     let mut command = Command::new(programs::beside("csvctl"));
     command.arg("--config").arg(node.config_path()).arg("file-helper");
@@ -109,8 +110,8 @@ fn supervise_helper<T: DeserializeOwned>(
         node.running().inspect(|task| task.set_rate(watch.bytes_per_s));
         change.map_or(Ok(()), record).and_then(|()| node.check_wanted())
     };
-    let reply =
-        await_reply(&mut helper, Duration::from_secs(limit_s.into()), show, supervise).inspect_err(|_| {
+    let reply = await_reply(&mut helper, (Duration::from_secs(limit_s.into()), overdue), show, supervise)
+        .inspect_err(|_| {
             helper.kill(EXIT_LIMIT);
         })?;
     let Some(reply) = reply else {
@@ -125,10 +126,26 @@ fn supervise_helper<T: DeserializeOwned>(
     serde_json::from_str::<Result<T>>(&reply).map_err(Problem::internal)?
 }
 
+/// The error for a helper that has not replied in time.
+fn overdue(operation: &Operation, limit_s: u32) -> Problem {
+    let (subject, check) = match operation {
+        Operation::Backup(_) => ("the directory of the backups", "its mount"),
+        Operation::Replication(job) => match &**job {
+            LinkJob::Post { host, .. } => (host.as_str(), "the SSH connection"),
+            LinkJob::Status(_) | LinkJob::Push { .. } | LinkJob::Compare { .. } => {
+                ("the destination", "its volume and the SSH connection")
+            }
+        },
+        _ => ("the volume", "the volume with `csvctl volume list`"),
+    };
+    let detail = format!("{subject} did not respond within {limit_s} s");
+    Problem::new(ProblemKind::Conflict, detail, &format!("Check {check}, and try again."))
+}
+
 /// `None` if the helper exits without one.
 fn await_reply(
     helper: &mut Running,
-    limit: Duration,
+    (limit, overdue): (Duration, Problem),
     show: &dyn Fn(&str, Option<u8>),
     supervise: &mut dyn FnMut() -> Result<()>,
 ) -> Result<Option<String>> {
@@ -147,10 +164,5 @@ fn await_reply(
         }
         supervise()?;
     }
-    let detail = format!("the volume did not respond within {} s", limit.as_secs());
-    Err(Problem::new(
-        ProblemKind::Conflict,
-        detail,
-        "Check the volume with `csvctl volume list`, and try again.",
-    ))
+    Err(overdue)
 }

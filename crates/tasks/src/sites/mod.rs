@@ -43,10 +43,5 @@ pub fn post<T: DeserializeOwned>(
     limit_s: u32,
 ) -> Result<T> {
     let job = LinkJob::Post { host: host.to_owned(), path: path.to_owned(), body: serde_json::json!(body) };
-    in_helper(node, "", Operation::Replication(Box::new(job)), limit_s).map_err(|problem| {
-        csv_api_client::model::Problem {
-            detail: problem.detail.replace("the volume did not", &format!("{host} did not")),
-            ..problem
-        }
-    })
+    in_helper(node, "", Operation::Replication(Box::new(job)), limit_s)
 }

@@ -5,18 +5,13 @@ use super::sets::{self, Part};
 use super::store::Store;
 use crate::worker::{COPY_LIMIT_S, SHORT_LIMIT_S, follow_helper, in_helper};
 use crate::{Result, Running};
-use csv_api_client::model::{Problem, Retention, Role};
+use csv_api_client::model::{Retention, Role};
 use csv_file_helper::files::Operation;
 use csv_file_helper::replication::{Link, LinkJob, Status, Transfer};
 use csv_types::snapshot::Key;
 
 pub(crate) fn status(task: &Running, link: Link) -> Result<Status> {
-    in_helper(task, "", Operation::Replication(Box::new(LinkJob::Status(link))), SHORT_LIMIT_S).map_err(
-        |problem| Problem {
-            detail: problem.detail.replace("the volume did not", "the destination did not"),
-            ..problem
-        },
-    )
+    in_helper(task, "", Operation::Replication(Box::new(LinkJob::Status(link))), SHORT_LIMIT_S)
 }
 
 /// It is incremental if the destination has one of `bases`, which are on the part's volume.
