@@ -49,7 +49,7 @@ impl Sites {
         let (dir, at) = (self.dir.path(), self.dir.path().display());
         let programs = self.lab(FIRST).csvctl().parent().context("csvctl has no directory")?.display();
         let server = format!(
-            "HostKey {at}/key\nAuthorizedKeysFile {at}/key.pub\nStrictModes no\nUsePAM yes\nSetEnv PATH={programs}:/usr/bin:/bin\n"
+            "HostKey {at}/key\nAuthorizedKeysFile {at}/key.pub\nStrictModes no\nUsePAM yes\nSetEnv HOME={at} PATH={programs}:/usr/bin:/bin\n"
         );
         let host =
             |number| format!("Host site{number}\nProxyCommand socat - UNIX-CONNECT:{at}/site{number}\n");
@@ -174,6 +174,7 @@ fn a_site_that_gets_no_answer_starts_its_vms_and_stops_them_later() -> Result<()
         "add_guest web --start; within 60 has_booted web 1
          csvctl snapshot schedule set dr --all-vms --every 10s --keep 2 --replicate-to site2:Replica; within 60 has_replica",
     )?;
+    // No time is left for the leader to notice the replica.
     sites.crash_first()?;
     sites.run(SECOND, &format!("csvctl site failover; mv {socket} {socket}.cut"))?;
     sites.restart_first()?;
@@ -186,6 +187,25 @@ fn a_site_that_gets_no_answer_starts_its_vms_and_stops_them_later() -> Result<()
         SECOND,
         "within 30 has_states off=1; alerted vm-failed-over; refused 'has been reclaimed' vm start web",
     )?;
+    sites.finish()
+}
+
+#[test]
+#[ignore = "needs sshd: make test-backups"]
+fn a_failback_keeps_what_a_vm_wrote_at_both_sites() -> Result<()> {
+    let sites = Sites::up("Replica")?;
+    let socket = sites.socket(SECOND);
+    sites.run(FIRST, "two_vms_are_replicated")?;
+    let replicated = sites.run(FIRST, &format!("mv {socket} {socket}.cut; md5sum <$V/web/disk.img"))?;
+    sites.run(SECOND, "csvctl site failover")?;
+    let diverged =
+        sites.run(FIRST, "csvctl vm stop web --kill >&2; put $V/web/disk.img 9; md5sum <$V/web/disk.img")?;
+    sites.run(FIRST, &format!("mv {socket}.cut {socket}; within 60 alerted vm-failed-over"))?;
+    let notes = sites.run(SECOND, "csvctl site failback --to site1 2>&1")?;
+    ensure!(notes.contains("web has run here while") && !notes.contains("idle has run"), "{notes}");
+    ensure!(sites.run(FIRST, "md5sum <$V/web/disk.img")? == replicated);
+    ensure!(sites.run(FIRST, "the_held_undo_snapshot_is_restored")? == diverged);
+    sites.run(SECOND, "test ! -e /ClusterStorage/Replica/web")?;
     sites.finish()
 }
 

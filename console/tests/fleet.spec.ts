@@ -152,8 +152,8 @@ test("a site is previewed, mapped, tested, failed over and failed back", async (
   await field(page, "At the other site, path 1").fill("/a");
   await expectRefusal(page, "Save", "incomplete");
   await field(page, "Here, path 1").fill("/b");
-  const map = { bridges: { br0: "br1" }, paths: { "/a": "/b" } };
-  expect(await confirmed(page, "Save")).toEqual(["PUT site-map", map]);
+  const map = { bridges: {}, paths: { "/a": "/b" } };
+  expect(await confirmed(page, "Save")).toEqual(["PATCH site-map", map]);
 
   const all = { vms: [], trust: false };
   await button(page, "Fail over to this site").click();

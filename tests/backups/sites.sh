@@ -142,3 +142,24 @@ a_missing_bridge_stops_nothing() {
     csvctl vm set one --set nic=user
     csvctl vm start one
 }
+
+two_vms_are_replicated() {
+    mkdir $V/web
+    put $V/web/disk.img 1 16
+    put $V/idle.img 1 16
+    add web $V/web/disk.img --start
+    add idle $V/idle.img
+    csvctl snapshot schedule set dr --all-vms --every 10s --keep 2 --replicate-to site2:Replica
+    within 60 is_replicated_since 0
+    # The second site must have had a report with both VMs.
+    sleep 3
+}
+
+the_held_undo_snapshot_is_restored() {
+    local held
+    held=$(csvctl --json snapshot list --no-usage | jq -r '.[] | select(.held).name')
+    [[ $held == web@undo-* ]]
+    csvctl vm stop web --kill >&2
+    csvctl vm restore web "$held" >&2
+    md5sum <$V/web/disk.img
+}

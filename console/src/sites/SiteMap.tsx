@@ -1,10 +1,9 @@
 // This site's names for the bridges and ISO images of the other site.
 import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
-import { Failure, request } from "../api/client";
-import { useInitial } from "../api/edits";
+import { changedFields, useInitial } from "../api/edits";
 import { submit } from "../api/orders";
-import { EVERY_MS, refresh, usePoll } from "../api/poll";
+import { EVERY_MS, usePoll } from "../api/poll";
 import type { Schemas } from "../api/types";
 import { mapOf, type Pair, PairRows } from "../forms/PairRows";
 import { Dialog, DialogAction, type Opened } from "../parts/Dialog";
@@ -58,17 +57,10 @@ function EditMap({ map, ...opened }: Opened & { map: Names }): ReactNode {
   const [bridges, setBridges] = useState<Pair[]>(Object.entries(initial.bridges ?? {}));
   const [paths, setPaths] = useState<Pair[]>(Object.entries(initial.paths ?? {}));
   async function save(title: string): Promise<void> {
-    const body: Names = { bridges: mapOf(bridges), paths: mapOf(paths) };
-    // The request replaces the whole map, which has no revision for the API to compare.
-    if (JSON.stringify(await request("GET", "/v1/site-map")) !== JSON.stringify(initial)) {
-      refresh();
-      throw new Failure(
-        412,
-        "the site map has changed",
-        "Close this dialog, and open it again to see the change.",
-      );
-    }
-    await submit(title, "PUT", "/v1/site-map", body);
+    await submit(title, "PATCH", "/v1/site-map", {
+      bridges: changedFields(initial.bridges ?? {}, mapOf(bridges)),
+      paths: changedFields(initial.paths ?? {}, mapOf(paths)),
+    });
   }
   return (
     <Dialog {...opened} verb="Save" onConfirm={save}>

@@ -343,7 +343,7 @@ fn of_sites(router: &mut Router) {
         read("GET /v1/site-map", "Get this site's names for another's bridges and paths."),
         sites::get_map,
     );
-    router.change(administer("PUT /v1/site-map", "Replace those names."), sites::put_map);
+    router.change(administer("PATCH /v1/site-map", "Set or remove some of those names."), sites::edit_map);
     router.change(
         administer(
             "POST /v1/site-failbacks",

@@ -6,7 +6,9 @@ use crate::output::{dash, since};
 use crate::snapshot::query;
 use crate::vm::batch::report;
 use anyhow::{Result, ensure};
-use csv_api_client::model::{FailoverAction, FailoverStep, SiteFailback, SiteFailover, SiteMap, SiteReclaim};
+use csv_api_client::model::{
+    FailoverAction, FailoverStep, SiteFailback, SiteFailover, SiteMap, SiteMapEdit, SiteReclaim,
+};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum SiteCommand {
@@ -111,16 +113,21 @@ fn row(step: FailoverStep) -> [String; 8] {
 
 fn map(api: &Api, MapArgs { bridge, path, unset }: MapArgs) -> Result<()> {
     let mut map: SiteMap = api.get("/v1/site-map")?;
-    let is_edit = bridge.len() + path.len() + unset.len() > 0;
+    let mut edit = SiteMapEdit::default();
     for name in unset {
+        let entries = if map.bridges.contains_key(&name) { &mut edit.bridges } else { &mut edit.paths };
         ensure!(
-            map.bridges.remove(&name).or(map.paths.remove(&name)).is_some(),
+            map.bridges.contains_key(&name) || map.paths.contains_key(&name),
             "the map has no entry for {name:?}"
         );
+        entries.insert(name, None);
     }
-    map.bridges.extend(bridge);
-    map.paths.extend(path);
-    is_edit.then(|| api.order("PUT", "/v1/site-map", &map)).transpose()?;
+    edit.bridges.extend(bridge.into_iter().map(|(there, here)| (there, Some(here))));
+    edit.paths.extend(path.into_iter().map(|(there, here)| (there, Some(here))));
+    if edit != SiteMapEdit::default() {
+        api.order("PATCH", "/v1/site-map", &edit)?;
+        map = api.get("/v1/site-map")?;
+    }
     let rows = [("bridge", &map.bridges), ("path", &map.paths)].into_iter().flat_map(|(kind, all)| {
         all.iter().map(move |(from, to)| [kind.to_owned(), from.clone(), to.clone()])
     });

@@ -103,6 +103,13 @@ pub fn vms_by_id(db: &ClusterDb) -> std::collections::BTreeMap<String, String> {
     machines(db).map(|vm| (db.vm_id(vm).to_string(), vm.name.clone())).collect()
 }
 
+/// An ID in a request.
+pub fn uuid(text: &str) -> crate::Result<uuid::Uuid> {
+    text.parse().map_err(|error| {
+        csv_api_client::model::Problem::invalid(format!("the ID {text:?} is not a UUID: {error}"))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -539,7 +539,7 @@ VMS = [
 SECOND_SITE = "sites.rs has a second site"
 SITES = [
     Row(
-        "PUT /v1/site-map",
+        "PATCH /v1/site-map",
         "/v1/site-map",
         {"bridges": {"br0": "br1"}, "paths": {}},
         bad={"paths": {"relative": "/a"}},

@@ -92,6 +92,14 @@ pub struct SiteMap {
     pub paths: BTreeMap<String, String>,
 }
 
+/// Sets entries of the site map. `null` removes one, and the others stay as they are.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct SiteMapEdit {
+    pub bridges: BTreeMap<String, Option<String>>,
+    pub paths: BTreeMap<String, Option<String>>,
+}
+
 /// Starts VMs from their replicas.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]

@@ -11,6 +11,7 @@ use csv_api_client::model::{
 use csv_cluster::db::{Claim, ClusterDb, FLEET_LEVEL, Resource};
 use csv_tasks::edits;
 use csv_tasks::kinds::recover_vm::{Mode, RecoverVm};
+use csv_tasks::names::uuid;
 use csv_tasks::runner::Job;
 use csv_tasks::sites::give_back::{self, FirstSite};
 use csv_tasks::sites::records::{Lost, Origin, Returned, VmRecord};
@@ -250,7 +251,7 @@ impl Return {
             let detail = "this site has reclaimed the VM, or has taken it back already";
             return Err(Problem::new(ProblemKind::Conflict, detail, "Remove one of the two copies."));
         }
-        give_up(call.node(), self.id, &Lost { site: site.to_owned(), site_failovers })?;
+        give_up(call.node(), self.id, &Lost::to(site, site_failovers))?;
         vms::stop(&self.local(call, &db), VmStop::default())
     }
 
@@ -277,10 +278,6 @@ pub(crate) fn take_back(call: &Call, SiteReturn { from, vms, check, trust }: Sit
     let (names, received) =
         (Vec::from_iter(vms.iter().map(|of| of.vm.name.clone())), plan::replicas(call.node(), &db, None)?);
     let mut after = vms.iter().map(|of| (of.vm.name.clone(), of.vm.start_after.clone())).collect();
-    let uuid = |text: &str| {
-        text.parse::<Uuid>()
-            .map_err(|error| Problem::invalid(format!("the ID {text:?} is not a UUID: {error}")))
-    };
     let prepare = |order: ReturnedVm| {
         let (id, set) = (uuid(&order.vm.id)?, uuid(&order.set)?);
         let replicas = received.iter().filter(|part| set_of(part.label()) == set).cloned().collect();

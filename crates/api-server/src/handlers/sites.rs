@@ -6,7 +6,7 @@ use crate::call::Call;
 use crate::{Result, names};
 use csv_api_client::model::{
     Change, FailoverAction, FailoverStep, PlanFilter, Problem, ProblemKind, SiteFailover, SiteMap,
-    SiteReclaim, SiteRoster, StopHow, TakenVms, VmStop,
+    SiteMapEdit, SiteReclaim, SiteRoster, StopHow, TakenVms, VmStop,
 };
 use csv_cluster::db::{ClusterDb, FLEET_LEVEL};
 use csv_tasks::kinds::recover_vm::{Mode, RecoverVm};
@@ -19,7 +19,7 @@ use csv_tasks::sites::{custody, give_up, isolation, map};
 use csv_tasks::snapshots::replica_set::{ReplicaSet, order_by_paths};
 use csv_tasks::snapshots::replicas;
 use csv_tasks::snapshots::sets::Part;
-use csv_tasks::{LOOK_EVERY, Running, edits, volumes};
+use csv_tasks::{Backend, LOOK_EVERY, Running, edits, volumes};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -52,21 +52,22 @@ pub(crate) fn get_map(call: &Call) -> Result<SiteMap> {
     Ok(map::of(&*call.node().db()?))
 }
 
-pub(crate) fn put_map(call: &Call, new: SiteMap) -> Result<Change> {
+pub(crate) fn edit_map(call: &Call, edit: SiteMapEdit) -> Result<Change> {
     let db = call.fresh_db()?;
-    map::check(&new).and(call.node().check_level(FLEET_LEVEL))?;
+    let new = map::edited(map::of(&db), edit)?;
+    call.node().check_level(FLEET_LEVEL)?;
     Ok((map::of(&db) != new && call.node().replace(&db, map::KEY, &new)?).into())
 }
 
-fn candidates(call: &Call, db: &ClusterDb, volume: Option<&str>) -> Result<Vec<Candidate>> {
+fn candidates(node: &dyn Backend, db: &ClusterDb, volume: Option<&str>) -> Result<Vec<Candidate>> {
     let volume =
         volume.map(|typed| volumes::named(db, typed)).transpose()?.map(|volume| volume.name.as_str());
-    Ok(plan::candidates(plan::replicas(call.node(), db, volume)?, Record::all(db), volume))
+    Ok(plan::candidates(plan::replicas(node, db, volume)?, Record::all(db), volume))
 }
 
 pub(crate) fn plan(call: &Call) -> Result<Vec<FailoverStep>> {
     let (db, PlanFilter { volume }) = (call.node().db()?, call.query()?);
-    Ok(candidates(call, &db, volume.as_deref())?.iter().map(|of| of.view(&db)).collect())
+    Ok(candidates(call.node(), &db, volume.as_deref())?.iter().map(|of| of.view(&db)).collect())
 }
 
 /// The replica of one VM to start from. `sets` are oldest first.
@@ -92,18 +93,37 @@ fn newest<'a>(sets: &'a [ReplicaSet], named: Option<&str>, now_unix_ms: u64) -> 
 }
 
 /// Why a failover without names leaves a VM out.
-fn skipped(of: &Candidate, db: &ClusterDb, is_test: bool) -> Option<&'static str> {
-    match if is_test { of.reported_action() } else { of.action(db) } {
-        FailoverAction::Removed => Some("removed at the other site"),
-        FailoverAction::NoReplica => Some("without a replica"),
-        FailoverAction::Present
-            if db.resources.get(&of.name).is_some_and(|vm| custody::check_held(db, vm).is_err()) =>
-        {
-            Some("handed to the other site (see `csvctl site reclaim`)")
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Skip {
+    Present,
+    HandedAway,
+    Removed,
+    Stopped,
+    NoReplica,
+}
+
+impl Skip {
+    fn of(vm: &Candidate, db: &ClusterDb, is_test: bool) -> Option<Skip> {
+        let is_away =
+            || db.resources.get(&vm.name).is_some_and(|vm| custody::lost(db, db.vm_id(vm)).is_some());
+        match if is_test { vm.reported_action() } else { vm.action(db) } {
+            FailoverAction::Removed => Some(Skip::Removed),
+            FailoverAction::NoReplica => Some(Skip::NoReplica),
+            FailoverAction::Present if is_away() => Some(Skip::HandedAway),
+            FailoverAction::Present => Some(Skip::Present),
+            FailoverAction::Create => is_test.then_some(Skip::Stopped),
+            FailoverAction::Start => None,
         }
-        FailoverAction::Present => Some("belongs to this cluster"),
-        FailoverAction::Create => is_test.then_some("stopped at the other site"),
-        FailoverAction::Start => None,
+    }
+
+    fn text(self) -> &'static str {
+        match self {
+            Skip::Present => "belongs to this cluster",
+            Skip::HandedAway => "handed to the other site (see `csvctl site reclaim`)",
+            Skip::Removed => "removed at the other site",
+            Skip::Stopped => "stopped at the other site",
+            Skip::NoReplica => "without a replica",
+        }
     }
 }
 
@@ -126,18 +146,17 @@ fn select(
         all.retain(|of| !of.replicas.is_empty() && order.vms.contains(&of.name));
         return Ok((all, Vec::new()));
     }
-    let mut left_out = BTreeMap::<&str, Vec<String>>::new();
+    let mut left_out = BTreeMap::<Skip, Vec<String>>::new();
     all.retain(|of| {
-        let why = skipped(of, db, order.test == Some(true));
-        why.inspect(|why| left_out.entry(why).or_default().push(of.name.clone())).is_none()
+        let why = Skip::of(of, db, order.test == Some(true));
+        why.inspect(|why| left_out.entry(*why).or_default().push(of.name.clone())).is_none()
     });
-    let notes = Vec::from_iter(
-        left_out
-            .iter()
-            .map(|(why, names)| format!("skipped, {why}: {}", told(names.iter().map(String::as_str)))),
-    );
+    let notes =
+        Vec::from_iter(left_out.iter().map(|(why, names)| {
+            format!("skipped, {}: {}", why.text(), told(names.iter().map(String::as_str)))
+        }));
     // The administrator may have stopped them all for this failover. The rest of an interrupted one may all be stopped.
-    let continues = !all.is_empty() && left_out.contains_key("belongs to this cluster");
+    let continues = !all.is_empty() && left_out.contains_key(&Skip::Present);
     if !continues && all.iter().all(|of| of.reported_action() != FailoverAction::Start) {
         let detail = ["no VM is left that was running when its site last reported".to_owned()]
             .into_iter()
@@ -189,7 +208,7 @@ fn recover(call: &Call, vm: &Candidate, order: &SiteFailover) -> Result<Change> 
 
 pub(crate) fn fail_over(call: &Call, order: SiteFailover) -> Result<Change> {
     let (db, is_test) = (call.node().fresh_db()?, order.test == Some(true));
-    let (chosen, notes) = select(candidates(call, &db, order.volume.as_deref())?, &db, &order)?;
+    let (mut chosen, notes) = select(candidates(call.node(), &db, order.volume.as_deref())?, &db, &order)?;
     if order.snapshot.is_some() && chosen.len() > 1 {
         return Err(Problem::invalid("a snapshot can be chosen for only one VM"));
     }
@@ -204,17 +223,20 @@ pub(crate) fn fail_over(call: &Call, order: SiteFailover) -> Result<Change> {
     }
     let names = Vec::from_iter(chosen.iter().map(|of| of.name.clone()));
     let title = format!("{} {} VMs", if is_test { "Test the failover of" } else { "Fail over" }, names.len());
-    let mut after = chosen.iter().map(|of| (of.name.clone(), of.start_after().to_vec())).collect();
-    order_by_paths(
-        chosen.iter().filter_map(|of| Some((&of.name, of.replicas.last()?.parts.as_slice()))),
-        &mut after,
-    );
-    let selection = Selection { after, ..Selection::of(&names, WIDTH, "") };
-    batches::in_phases(call, title, names, move |batch| {
+    batches::in_phases(call, title, names.clone(), move |batch| {
         if !is_test && order.force != Some(true) {
             await_silence(batch.task, &db, &chosen)?;
+            // A transfer may have completed meanwhile, and its retention may have deleted the older replicas.
+            let node = batch.task.node();
+            plan::take_replicas(&mut chosen, candidates(node, &*node.fresh_db()?, order.volume.as_deref())?);
         }
         batch.task.note(notes);
+        let mut after = chosen.iter().map(|of| (of.name.clone(), of.start_after().to_vec())).collect();
+        order_by_paths(
+            chosen.iter().filter_map(|of| Some((&of.name, of.replicas.last()?.parts.as_slice()))),
+            &mut after,
+        );
+        let selection = Selection { after, ..Selection::of(&names, WIDTH, "") };
         let chosen = BTreeMap::from_iter(chosen.iter().map(|of| (of.name.as_str(), of)));
         batch.phase(&selection, &|call| recover(call, chosen[call.name()], &order));
         Ok(())

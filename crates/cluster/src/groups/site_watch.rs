@@ -22,6 +22,9 @@ pub struct Watch {
     pub unix_ms: u64,
     /// The cluster has returned, and that site has not responded since.
     pub is_unanswered: bool,
+    /// Set while the cluster operates without responses from that site: the time of the last one.
+    #[serde(default)]
+    pub silent_since_unix_ms: Option<u64>,
 }
 
 #[must_use]

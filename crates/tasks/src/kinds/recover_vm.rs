@@ -18,7 +18,9 @@ use crate::{Backend, Result, Running, names, paths, templates, usage, volumes};
 use csv_api_client::model::{Problem, ProblemKind};
 use csv_cluster::db::{Access, Claim, ClusterDb, Command};
 use csv_file_helper::backup::{BackupJob, Listed, SavedFile};
-use csv_file_helper::files::{Intent, Operation, Placement, RestoreQuery, Staged, User, VmFilesJob};
+use csv_file_helper::files::{
+    Intent, Operation, Placement, RestoreQuery, Staged, User, VmFilesJob, as_own_directory,
+};
 use csv_types::snapshot::{DIRECTORY, Key, VmLabel};
 use csv_vm::qemu::IDENTITY;
 use csv_vm::references::{Network, References};
@@ -233,7 +235,10 @@ impl RecoverVm {
                 for at in 0..self.saved.len() {
                     let (file, key) = (&self.saved[at], self.key_of(&self.saved[at]));
                     let copy = format!("{DIRECTORY}/{}/{}", key.map_or("", |key| &key.name), file.path);
-                    self.saved[at].directories = staged::directories(task, (&file.volume, &copy))?;
+                    let mut directories = staged::directories(task, (&file.volume, &copy))?.into_iter();
+                    // A directory that is created for the VM goes away with it, after a test or a failback.
+                    let own = directories.next().map(as_own_directory);
+                    self.saved[at].directories = own.into_iter().chain(directories).collect();
                 }
                 Ok(Flow::Next)
             }
@@ -458,6 +463,7 @@ impl RecoverVm {
     }
 
     fn publish(&mut self, task: &Running) -> Result<Flow> {
+        self.hold_diverged_disks(task)?;
         self.files.values().try_for_each(|file| staged::publish(task, file))?;
         let db = task.node().fresh_db()?;
         task.commit_with(self.definition(&db)?);

@@ -54,7 +54,8 @@ impl RemoveVm {
         let files = self.files.iter().map(|file| file.path.clone()).collect();
         let usage = usage::others_of(task, &self.name, files, Intent::Delete, &Vec::from_iter(volumes))?;
         // The snapshots of a failback have their own copies of the backing files.
-        let is_failback = |user: &User| matches!(user, User::Snapshot(name) if name.starts_with(&give_back::prefix(&self.name)));
+        let failbacks = give_back::snapshot_names(task, self.id)?;
+        let is_failback = |user: &User| matches!(user, User::Snapshot(name) if failbacks.contains(name));
         let mut usage = usage.without(|user| *user == User::Backing(self.name.clone()) || is_failback(user));
         for file in &self.more {
             if usage.users.remove(file).is_some() {

@@ -3,6 +3,7 @@
 use super::take_snapshot::snapshots_of;
 use super::{Kind, Step};
 use crate::machine::Flow;
+use crate::sites::reporter;
 use crate::snapshots::schedule::{Plan, PlanRef, Replica};
 use crate::snapshots::sets::{self, Inventory, Part};
 use crate::snapshots::store::Store;
@@ -69,7 +70,10 @@ impl Replicate {
         sets::check_complete(&set)?;
         let (destinations, label) = (statuses.of_set(task, plan, &set)?, set[0].label());
         replica.sending = Some(label.id);
-        plan.recording(task, &plan.keys[1], replica).map(|command| task.node().order(command)).transpose()?;
+        let db = task.node().fresh_db()?;
+        let records =
+            plan.recording(task, &plan.keys[1], replica).into_iter().chain(reporter::guarding(&db, plan));
+        task.node().order_all(&db, records.collect())?;
         for (part, (to, status)) in set.iter().zip(destinations) {
             let bases = bases(task, plan, (part, &own), &status)?;
             let keep = Some(plan.definition.spec.replica_retention());

@@ -163,8 +163,10 @@ pub(super) fn announce(task: &Running, undo: &UndoSnapshot, vm: Option<&str>) ->
         ),
         None => format!("csvctl snapshot restore {}", undo.name),
     };
-    task.note([format!(
-        "what was replaced is kept for {KEPT_DAYS} days; to undo the restore, run `{command}`"
-    )]);
+    let kept = match undo.is_held {
+        true => format!("until you run `csvctl snapshot release {}`", undo.name),
+        false => format!("for {KEPT_DAYS} days"),
+    };
+    task.note([format!("what was replaced is kept {kept}; to undo the restore, run `{command}`")]);
     command
 }

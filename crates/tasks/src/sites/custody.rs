@@ -1,7 +1,7 @@
 //! Whether this cluster has a VM, or another site does. Nothing here does I/O.
 
 use super::records::{Lost, Origin, VmRecord};
-use crate::edits::{has_neighbour, is_wanted};
+use crate::edits::{has_neighbour, is_active, is_wanted};
 use crate::snapshots::schedule::{Plan, load};
 use crate::{Result, names};
 use csv_api_client::model::{Alert, AlertKind, Problem, ProblemKind, Severity};
@@ -52,7 +52,12 @@ pub fn surrender(db: &ClusterDb, id: Uuid, new: &Lost) -> Vec<Command> {
     let Some(vm) = db.vm_by_id(id).filter(|_| Some(new.site_failovers) > site_failovers(db, id)) else {
         return Vec::new();
     };
-    let is_news = lost(db, id).is_none_or(|old| old.site_failovers < new.site_failovers);
+    let old = lost(db, id);
+    let is_news = old.as_ref().is_none_or(|old| old.site_failovers < new.site_failovers);
+    let new = Lost {
+        has_diverged: old.map_or_else(|| has_run_unreported(db, vm), |old| old.has_diverged),
+        ..new.clone()
+    };
     let stop = match has_neighbour(db, vm) {
         true => Command::ResourceOffline { name: vm.name.clone() },
         false => Command::GroupOffline {
@@ -61,6 +66,18 @@ pub fn surrender(db: &ClusterDb, id: Uuid, new: &Lost) -> Vec<Command> {
         },
     };
     is_news.then(|| new.stored(id)).into_iter().chain(is_wanted(db, vm).then_some(stop)).collect()
+}
+
+fn watches(db: &ClusterDb) -> impl Iterator<Item = Watch> {
+    db.properties_with(WATCH_KEY).filter_map(|(key, _)| load(db, key))
+}
+
+/// Whether the VM may have run since a second site stopped responding.
+fn has_run_unreported(db: &ClusterDb, vm: &Resource) -> bool {
+    let has_changed = |since| db.groups.get(&vm.group).is_some_and(|group| group.since_unix_ms >= since);
+    watches(db)
+        .filter_map(|watch| watch.silent_since_unix_ms)
+        .any(|since| is_active(db, vm) || has_changed(since))
 }
 
 /// How another site has come to have a VM.
@@ -144,8 +161,7 @@ pub(crate) fn alerts(db: &ClusterDb) -> Vec<Alert> {
             format!("These VMs have {what} {site}, and are neither started nor backed up here: {names}");
         alert(AlertKind::VmFailedOver, site, text, &next)
     });
-    let watches = db.properties_with(WATCH_KEY).filter_map(|(key, _)| load::<Watch>(db, key));
-    let unanswered = watches.filter(|watch| watch.is_unanswered).map(|Watch { host, .. }| {
+    let unanswered = watches(db).filter(|watch| watch.is_unanswered).map(|Watch { host, .. }| {
         let text = format!("This cluster has started its VMs after an outage, although {host} has not confirmed that they have not failed over");
         let next = "Restore the SSH connection. VMs that have failed over are stopped here as soon as it works; until then, check that site.";
         alert(AlertKind::SiteUnanswered, &host, text, next)
@@ -159,12 +175,34 @@ mod tests {
     use csv_node_tools::testbed::Bed;
 
     #[test]
+    fn a_vm_has_diverged_if_it_ran_while_the_other_site_was_silent() {
+        let has_diverged = |is_silent: bool, is_stopped: bool, stopped_ms: u64| {
+            let mut bed = Bed::nodes(1);
+            bed.machine("web", 1);
+            let id = bed.db.vm_id(&bed.db.resources["web"]);
+            let watch = Watch { silent_since_unix_ms: is_silent.then_some(100), ..Watch::default() };
+            bed.db.properties.insert(format!("{WATCH_KEY}b"), serde_json::json!(watch).to_string());
+            let group = bed.db.groups.get_mut("web").unwrap();
+            (group.owner, group.since_unix_ms) = (group.owner.filter(|_| !is_stopped), stopped_ms);
+            for count in [1, 2] {
+                surrender(&bed.db, id, &Lost::to("b", count))
+                    .into_iter()
+                    .for_each(|command| _ = bed.ok(command));
+                bed.db.properties.remove(&format!("{WATCH_KEY}b"));
+            }
+            lost(&bed.db, id).unwrap().has_diverged
+        };
+        assert!(has_diverged(true, false, 0) && has_diverged(true, true, 100));
+        assert!(!has_diverged(true, true, 99) && !has_diverged(false, false, 100));
+    }
+
+    #[test]
     fn the_higher_count_has_the_vm_however_late_a_message_is() {
         let mut bed = Bed::nodes(1);
         bed.machine("web", 1);
         let id = bed.db.vm_id(&bed.db.resources["web"]);
         let hear = |bed: &mut Bed, site_failovers| {
-            let commands = surrender(&bed.db, id, &Lost { site: "b".into(), site_failovers });
+            let commands = surrender(&bed.db, id, &Lost::to("b", site_failovers));
             let count = commands.len();
             commands.into_iter().for_each(|command| _ = bed.ok(command));
             (count, check_held(&bed.db, &bed.db.resources["web"]).is_ok())

@@ -38,11 +38,6 @@ impl FirstSite {
     }
 }
 
-/// What the names of a failback's snapshots start with.
-pub(crate) fn prefix(vm: &str) -> String {
-    format!("{}failback-", vm::prefix(vm))
-}
-
 /// The snapshots that failbacks of the VM have taken here, or have sent here.
 pub(super) fn snapshots(task: &Running, db: &ClusterDb, vm: Uuid, is_received: bool) -> Result<Vec<Part>> {
     let prefix = db.vm_by_id(vm).filter(|_| !is_received).map(|vm| vm::prefix(&vm.name)).unwrap_or_default();
@@ -55,6 +50,13 @@ pub(super) fn snapshots(task: &Running, db: &ClusterDb, vm: Uuid, is_received: b
             && label.vm.as_ref().is_some_and(|own| own.id == Some(vm))
     });
     Ok(inventory.parts)
+}
+
+/// The names of those that were taken here, if the VM has failed over to this cluster.
+pub(crate) fn snapshot_names(task: &Running, vm: Uuid) -> Result<Vec<String>> {
+    let db = task.node().fresh_db()?;
+    let parts = Origin::of(&db, vm).map(|_| snapshots(task, &db, vm, false)).transpose()?;
+    Ok(parts.iter().flatten().map(|part| part.label().name.clone()).collect())
 }
 
 /// The VM's paths, by their volume here and at the first site.
@@ -88,7 +90,8 @@ pub fn send(task: &Running, vm: &Resource, to: &FirstSite) -> Result<Uuid> {
         Guest::fresh(task, &vm.name)?.check_not_saved()?;
     }
     let parts = parts_of(task, &db, &label, to)?;
-    let name = format!("{}{}-{}", prefix(&vm.name), stamp(task.view()?.now_unix_ms), &task.id()[..4]);
+    let name =
+        format!("{}failback-{}-{}", vm::prefix(&vm.name), stamp(task.view()?.now_unix_ms), &task.id()[..4]);
     let is_mixed = is_running && parts.len() > 1;
     for (at, ((volume, first), paths)) in parts.into_iter().enumerate() {
         let link = replicas::link(task, &format!("[{}]:{first}", to.host))?;
@@ -119,7 +122,7 @@ pub fn release(task: &Running, name: &str, to: &FirstSite) -> Result<()> {
     let db = task.node().fresh_db()?;
     let site_failovers = custody::site_failovers(&db, id).unwrap_or(0).saturating_add(1);
     let origin = Origin { sent, ..Origin::of(&db, id).unwrap_or_default() };
-    let lost = Lost { site: to.host.clone(), site_failovers };
+    let lost = Lost::to(&to.host, site_failovers);
     task.node().order_all(&db, vec![origin.stored(id), lost.stored(id)]).map(drop)
 }
 

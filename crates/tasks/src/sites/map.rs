@@ -4,7 +4,7 @@
 
 use crate::Result;
 use crate::snapshots::schedule::load;
-use csv_api_client::model::{Problem, SiteMap};
+use csv_api_client::model::{Problem, SiteMap, SiteMapEdit};
 use csv_cluster::db::ClusterDb;
 use csv_vm::references::Bridges;
 use std::path::{Component, Path, PathBuf};
@@ -24,7 +24,15 @@ pub fn check_bridge(name: &str) -> Result<()> {
     Err(Problem::invalid(format!("{name:?} is not the name of a bridge")))
 }
 
-pub fn check(map: &SiteMap) -> Result<()> {
+pub fn edited(mut map: SiteMap, edit: SiteMapEdit) -> Result<SiteMap> {
+    for (entries, edits) in [(&mut map.bridges, edit.bridges), (&mut map.paths, edit.paths)] {
+        entries.retain(|there, _| !edits.contains_key(there));
+        entries.extend(edits.into_iter().filter_map(|(there, here)| Some((there, here?))));
+    }
+    check(&map).map(|()| map)
+}
+
+fn check(map: &SiteMap) -> Result<()> {
     if map.bridges.len() + map.paths.len() > ENTRIES_MAX {
         return Err(Problem::invalid(format!(
             "a site map has at most {ENTRIES_MAX} entries; map directories instead of files"

@@ -190,6 +190,17 @@ pub fn candidates(replicas: Vec<Part>, records: Vec<Record>, volume: Option<&str
     in_start_order(all, |of| (&of.name, of.reported().map_or(default, |vm| vm.priority), of.start_after()))
 }
 
+/// Gives the `chosen` VMs their `present` replicas. What their site had reported when they were chosen still applies.
+pub fn take_replicas(chosen: &mut [Candidate], present: Vec<Candidate>) {
+    let id = |of: &Candidate| of.replicas.last()?.vm()?.id;
+    let mut present = BTreeMap::from_iter(present.into_iter().filter_map(|of| Some((id(&of)?, of.replicas))));
+    for vm in chosen {
+        if let Some(replicas) = id(vm).and_then(|id| present.remove(&id)) {
+            vm.replicas = replicas;
+        }
+    }
+}
+
 /// Each comes after those that it waits for, and otherwise the higher priority comes first. `policy` returns a VM's name, its priority
 /// and those that it waits for.
 pub fn in_start_order<T>(mut waiting: Vec<T>, policy: impl Fn(&T) -> (&String, u32, &[String])) -> Vec<T> {
@@ -287,6 +298,23 @@ mod tests {
             [found(&alive, 0, 2000), found(&stopped, 0, 3000)],
             [Liveness::Running(vec!["a".into()]), Liveness::Gone]
         );
+    }
+
+    #[test]
+    fn a_replica_that_arrives_later_is_used_but_not_that_of_a_namesake() {
+        let newer = |id, name| {
+            let mut part = replica(id, name);
+            part.snapshot.label.name = "newer".into();
+            part
+        };
+        let mut chosen =
+            candidates(vec![replica(1, "a"), replica(2, "b")], vec![record(1, "a", true, 9000, &[])], None);
+        take_replicas(
+            &mut chosen,
+            candidates(vec![newer(1, "a"), newer(3, "b")], vec![record(1, "a", false, 1, &[])], None),
+        );
+        let found = chosen.iter().map(|of| (of.replicas[0].label().name.as_str(), of.reported_action()));
+        assert_eq!(Vec::from_iter(found), [("newer", Start), ("b", Start)]);
     }
 
     #[test]

@@ -33,6 +33,16 @@ pub trait VmRecord: Serialize + DeserializeOwned {
 pub struct Lost {
     pub site: String,
     pub site_failovers: u32,
+    /// It has run here while that site could not be reached, so its disks here may have writes from after the failover.
+    #[serde(default)]
+    pub has_diverged: bool,
+}
+
+impl Lost {
+    #[must_use]
+    pub fn to(site: &str, site_failovers: u32) -> Lost {
+        Lost { site: site.to_owned(), site_failovers, has_diverged: false }
+    }
 }
 
 /// The VM has failed over to this cluster. The record ends when its first site replicates it here again.

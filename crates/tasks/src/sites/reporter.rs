@@ -4,7 +4,7 @@
 
 use super::records::Lost;
 use super::roster;
-use crate::snapshots::schedule::{IN_USE_KEY, Plan};
+use crate::snapshots::schedule::{IN_USE_KEY, Plan, load};
 use crate::worker::SHORT_LIMIT_S;
 use crate::{Backend, Result};
 use csv_api_client::model::{SiteRoster, TakenVms};
@@ -41,13 +41,27 @@ struct Duties {
     commands: Vec<Command>,
 }
 
+/// The host to which a schedule replicates VMs.
+fn second_site(plan: &Plan) -> Option<String> {
+    let spec = &plan.definition.spec;
+    let to = spec.replicate_to.as_ref().filter(|_| spec.vm.is_some() || spec.has_members())?;
+    to.parse::<Destination>().ok()?.host
+}
+
+/// The command that guards a VM before its first replica is sent. This site may be lost before the leader's next look.
+pub(crate) fn guarding(db: &ClusterDb, member: &Plan) -> Option<Command> {
+    let key = guard_key(member.definition.vm_id.filter(|_| db.feature_level >= FLEET_LEVEL)?);
+    let mut hosts: BTreeSet<String> = load(db, &key).unwrap_or_default();
+    hosts
+        .insert(second_site(member)?)
+        .then(|| Command::Property { key, value: serde_json::to_string(&hosts).ok() })
+}
+
 impl Duties {
     fn of(db: Arc<ClusterDb>) -> Duties {
         let (mut hosts, mut guards) = (BTreeSet::new(), BTreeMap::<String, BTreeSet<String>>::new());
         for plan in Plan::all(&db) {
-            let spec = &plan.definition.spec;
-            let to = spec.replicate_to.as_ref().filter(|_| spec.vm.is_some() || spec.has_members());
-            let Some(host) = to.and_then(|to| to.parse::<Destination>().ok()?.host) else { continue };
+            let Some(host) = second_site(&plan) else { continue };
             let members = plan.members(&db, None).into_iter();
             let replicated =
                 members.filter(|member| member.replica.base.is_some() || member.replica.sending.is_some());
@@ -107,7 +121,8 @@ fn renew_unanswered(node: &dyn Backend, db: &ClusterDb, host: &str, has_failed: 
     };
     let is_unanswered =
         old.is_unanswered || has_lapsed && db.properties_with(GUARD_KEY).next().is_some() && old.unix_ms > 0;
-    let new = Watch { host: host.to_owned(), unix_ms: view.now_unix_ms, is_unanswered };
+    let silent_since_unix_ms = old.silent_since_unix_ms.or(Some(old.unix_ms));
+    let new = Watch { host: host.to_owned(), unix_ms: view.now_unix_ms, is_unanswered, silent_since_unix_ms };
     if is_due { node.replace(db, &watch_key(db, host), &new).map(drop) } else { Ok(()) }
 }
 
@@ -117,9 +132,9 @@ fn exchange(node: &dyn Backend, host: &str, roster: &SiteRoster) -> Result<()> {
     let db = node.fresh_db()?;
     let taken = site_failovers.into_iter().filter_map(|(id, count)| Some((id.parse().ok()?, count)));
     for (id, site_failovers) in taken {
-        super::give_up(node, id, &Lost { site: host.to_owned(), site_failovers })?;
+        super::give_up(node, id, &Lost::to(host, site_failovers))?;
     }
-    let watch = Watch { host: host.to_owned(), unix_ms: node.view()?.now_unix_ms, is_unanswered: false };
+    let watch = Watch { host: host.to_owned(), unix_ms: node.view()?.now_unix_ms, ..Watch::default() };
     node.store(&watch_key(&db, host), &watch).map(drop)
 }
 

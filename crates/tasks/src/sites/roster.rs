@@ -2,10 +2,11 @@
 
 use super::custody::{lost, site_failovers, taking_over};
 use super::records::{Lost, Origin, TestVm, VmRecord};
+use crate::Result;
 use crate::edits::is_wanted;
+use crate::names::{self, uuid};
 use crate::snapshots::schedule::load;
-use crate::{Result, names};
-use csv_api_client::model::{Problem, RosterVm, SiteRoster, TakenVms};
+use csv_api_client::model::{RosterVm, SiteRoster, TakenVms};
 use csv_cluster::db::{Claim, ClusterDb, Command, Resource};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,7 +71,7 @@ pub fn reclaimed(db: &ClusterDb, roster: &SiteRoster) -> Vec<(Uuid, Lost)> {
     let news = |vm: &RosterVm| {
         let id = vm.id.parse().ok().filter(|id| Origin::of(db, *id).is_some())?;
         let count = vm.site_failovers.filter(|count| Some(*count) > site_failovers(db, id))?;
-        Some((id, Lost { site: roster.name.clone(), site_failovers: count }))
+        Some((id, Lost::to(&roster.name, count)))
     };
     roster.vms.iter().filter_map(news).collect()
 }
@@ -121,10 +122,6 @@ pub fn accept(
     now_unix_ms: u64,
     has_replica: impl Fn(Uuid) -> bool,
 ) -> Result<Vec<Command>> {
-    let uuid = |text: &str| {
-        text.parse::<Uuid>()
-            .map_err(|error| Problem::invalid(format!("the ID {text:?} is not a UUID: {error}")))
-    };
     let cluster = uuid(&roster.cluster)?;
     let listed = |vm: RosterVm| Ok(Record { cluster, id: uuid(&vm.id)?, vm, removed_unix_ms: None });
     let listed = roster.vms.into_iter().map(listed).collect::<Result<Vec<Record>>>()?;

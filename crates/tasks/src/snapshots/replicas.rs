@@ -26,8 +26,7 @@ const DIFFERENCE_KEY: &str = "replica-difference.";
 pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
     let SnapshotOrigin { id, name, created_unix_ms, paths, schedule, vm, owner, partial } = origin;
     check_name(&name).map_err(Problem::invalid)?;
-    let id =
-        id.parse().map_err(|error| Problem::invalid(format!("the snapshot's ID is not a UUID: {error}")))?;
+    let id = crate::names::uuid(&id)?;
     let uuid = |text: Option<String>| text?.parse().ok();
     let vm = vm.map(|vm| VmLabel {
         name: vm.name,

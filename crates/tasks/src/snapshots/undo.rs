@@ -6,6 +6,7 @@ use super::sets::{self, Inventory};
 use super::store::{Filter, Store};
 use crate::{Backend, LOOK_EVERY, Result, Running};
 use csv_cluster::db::{Claim, ClusterDb, Command};
+use csv_types::snapshot::Request;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -23,6 +24,8 @@ pub struct UndoSnapshot {
     /// The replaced files that the VM had no longer used, and that its own restore therefore leaves out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) detached: Vec<String>,
+    #[serde(skip)]
+    pub(crate) is_held: bool,
 }
 
 pub(super) fn expired(db: &ClusterDb, now_unix_ms: u64) -> Vec<UndoSnapshot> {
@@ -43,6 +46,7 @@ impl UndoSnapshot {
             volumes,
             expires_unix_ms: now_unix_ms + KEPT_DAYS * DAY_MS,
             detached: Vec::new(),
+            is_held: false,
         })
     }
 
@@ -55,18 +59,36 @@ impl UndoSnapshot {
         node.store(IN_USE_KEY, &true).and_then(|_| node.store(&self.key, self)).map(drop)
     }
 
+    fn inventory(&self, task: &Running, db: &ClusterDb) -> Inventory {
+        let filter = Filter { prefix: &self.name, ..Filter::default() };
+        let mut inventory =
+            Inventory::query(task, db, |name| self.volumes.iter().any(|own| own == name), filter, &[]);
+        inventory.parts.retain(|part| part.label().is_undo() && part.label().name == self.name);
+        inventory
+    }
+
+    /// Keeps it from expiring, and from being deleted for its space.
+    pub(crate) fn hold(&mut self, task: &Running) -> Result<()> {
+        let inventory = self.inventory(task, &*task.node().fresh_db()?);
+        inventory.check_listed(&self.volumes)?;
+        for part in &inventory.parts {
+            Store { node: task, volume: &part.volume }
+                .ask(Request::Hold { key: part.key(), is_held: true })?;
+        }
+        self.is_held = true;
+        Ok(())
+    }
+
     /// Deletes it. If it is held, being read or unavailable, that is tried again in a day.
     pub(crate) fn delete(&self, task: &Running) -> Result<()> {
-        let (db, filter) = (task.node().fresh_db()?, Filter { prefix: &self.name, ..Filter::default() });
+        let db = task.node().fresh_db()?;
         if !db.properties.contains_key(&self.key) {
             return Ok(());
         }
-        let inventory =
-            Inventory::query(task, &db, |name| self.volumes.iter().any(|own| own == name), filter, &[]);
+        let inventory = self.inventory(task, &db);
         // The undo of a restore is repeated, so it leaves nothing behind because of a failover.
         inventory.check_online_listed(&db, |_| task.cause().is_some())?;
-        let Inventory { mut parts, unavailable, .. } = inventory;
-        parts.retain(|part| part.label().is_undo() && part.label().name == self.name);
+        let Inventory { parts, unavailable, .. } = inventory;
         let mut ids = Vec::from_iter(parts.iter().map(|part| part.label().id));
         ids.dedup();
         let is_held = parts.iter().any(|part| part.snapshot.is_held);

@@ -6,7 +6,7 @@ use crate::sites::{custody, isolation, map};
 use crate::snapshots::replica_set::{ReplicaSet, place_of};
 use crate::snapshots::store::Store;
 use crate::snapshots::vm::Policies;
-use crate::{Result, Running, names, paths, templates};
+use crate::{Backend, Result, Running, names, paths, templates};
 use csv_api_client::model::{Problem, ProblemKind, ReturnedVm, RosterVm, SiteMap};
 use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL, GroupPolicy, POLICY_LIST_MAX};
 use csv_file_helper::backup::SavedFile;
@@ -171,6 +171,21 @@ impl RecoverVm {
         for (volume, key) in self.parts().into_iter().filter(|_| is_needed) {
             Store { node: task, volume: &volume }.ask(Request::Hold { key, is_held: true })?;
         }
+        Ok(())
+    }
+
+    /// What a VM has written here while it also ran at the other site exists nowhere else, so it must not expire.
+    pub(super) fn hold_diverged_disks(&mut self, task: &Running) -> Result<()> {
+        let db = task.node().fresh_db()?;
+        let lost = self.label.id.and_then(|id| custody::lost(&db, id)).filter(|lost| lost.has_diverged);
+        let (Some(lost), Some(undo)) = (lost, &mut self.undo) else { return Ok(()) };
+        undo.hold(task)?;
+        let text = format!(
+            "{} has run here while {} could not be reached, so it may have run at both sites; the held snapshot {} has what it wrote here",
+            self.name, lost.site, undo.name
+        );
+        task.note([text.clone()]);
+        task.event("resource-warning", text);
         Ok(())
     }
 
