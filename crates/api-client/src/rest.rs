@@ -22,11 +22,16 @@ pub const SOCKET: &str = "api.http";
 pub const REVISION_HEADER: &str = "csv-api-revision";
 /// Increase it when csvctl begins to rely on a route, parameter or field that the previous csvd lacks.
 pub const REVISION: u32 = 1;
-/// Most tasks are short, so polling starts fast.
-const POLL_MIN: Duration = Duration::from_millis(10);
+const POLL_MIN: Duration = Duration::from_millis(3);
 const POLL_MAX: Duration = Duration::from_millis(200);
 /// Time for csvd to restart, or for the console's address to reach another node.
 const AWAY_MAX: Duration = Duration::from_secs(20);
+
+/// The pause between two polls of a task. It adds at most a sixteenth to the time of a short task.
+#[must_use]
+pub fn poll_pause(waited: Duration) -> Duration {
+    (waited / 16).clamp(POLL_MIN, POLL_MAX)
+}
 
 /// The server has an earlier [`REVISION`], and would ignore or misread parts of a request.
 #[derive(Debug, thiserror::Error)]
@@ -147,11 +152,10 @@ impl Client {
 
     /// Waits until a task has ended, however it ends. A lost task that only watched the cluster is resumed.
     pub fn follow(&self, mut task: Task, show: impl Fn(&Task)) -> Result<Task> {
-        let (mut pause, mut away_since) = (POLL_MIN, None);
+        let (began, mut away_since) = (Instant::now(), None);
         while task.state == TaskState::Running {
             show(&task);
-            std::thread::sleep(pause);
-            pause = POLL_MAX.min(pause * 3 / 2);
+            std::thread::sleep(poll_pause(began.elapsed()));
             let is_final =
                 |problem: &Problem| !problem.kind.is_outage() && problem.kind != ProblemKind::Internal;
             match self.poll(&task) {

@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{BODY_BYTES_MAX, Change, Problem, Role, Session, Task, TaskState, WatchOption};
-use csv_api_client::rest::{REVISION, REVISION_HEADER};
+use csv_api_client::rest::{REVISION, REVISION_HEADER, poll_pause};
 use csv_api_client::text::word;
 use csv_node_tools::request::CatchUpBriefly;
 use csv_tasks::effects::Tracked;
@@ -358,7 +358,7 @@ fn expected_revision(route: Route, parts: &Parts) -> Result<Option<(Versioned, u
 async fn wait_for_task(api: &Arc<Api>, mut task: Task, limit: Duration) -> Result<Task> {
     let began = std::time::Instant::now();
     while task.state == TaskState::Running && began.elapsed() < limit {
-        tokio::time::sleep(csv_tasks::LOOK_EVERY.min(Duration::from_millis(2) + began.elapsed() / 8)).await;
+        tokio::time::sleep(poll_pause(began.elapsed())).await;
         let (node, id) = (api.node.clone(), task.id.clone());
         task = tokio::task::spawn_blocking(move || csv_tasks::tasks::get(&*node, &id))
             .await
