@@ -17,6 +17,7 @@ mod compaction;
 mod compare;
 mod drivers;
 mod jobs;
+mod paging;
 mod pause;
 mod range_clone;
 mod requests;

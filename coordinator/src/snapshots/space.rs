@@ -1,5 +1,6 @@
 //! Measures which blocks of files are their own, and where the shared ones are. That reads every extent, so it is done in pages.
 
+use super::paging::Windows;
 use super::tree::{Tree, components, resolve};
 use super::{Error, Result, Snapshots};
 use csv_lun::sys::EXTENT_SHARED;
@@ -9,13 +10,13 @@ use rangemap::RangeSet;
 use rustix::fs::FileType;
 use rustix::io::Errno;
 
-const WINDOWS_MAX: usize = if cfg!(test) { 4 } else { 1024 };
 /// Keeps a reply within one message.
 const RANGES_MAX: usize = 16_384;
 
 pub(super) fn measure(service: &Snapshots, paths: &[String], from: SpaceCursor) -> Result<Reply> {
     let blocks = vec![Blocks::default(); paths.len()];
-    let (mut page, mut next) = (Page { service, blocks, shared: RangeSet::new(), windows: 0 }, None);
+    let (mut page, mut next) =
+        (Page { service, blocks, shared: RangeSet::new(), windows: Windows::default() }, None);
     for (path, text) in paths.iter().enumerate().skip(from.path) {
         let start = if path == from.path { from } else { SpaceCursor { path, ..SpaceCursor::default() } };
         next = match page.files(text).and_then(|files| page.add(&files, start)) {
@@ -36,7 +37,7 @@ struct Page<'a> {
     service: &'a Snapshots,
     blocks: Vec<Blocks>,
     shared: RangeSet<u64>,
-    windows: usize,
+    windows: Windows,
 }
 
 impl Page<'_> {
@@ -49,9 +50,7 @@ impl Page<'_> {
     /// Measures the rest of one path. Returns where to continue if the page is full.
     fn add(&mut self, files: &[FileId], mut at: SpaceCursor) -> Result<Option<SpaceCursor>> {
         while let Some(file) = files.get(at.file) {
-            self.windows += 1;
-            if self.windows > WINDOWS_MAX || self.shared.len() > RANGES_MAX || self.service.state.is_ending()
-            {
+            if !self.windows.take(self.service) || self.shared.len() > RANGES_MAX {
                 return Ok(Some(at));
             }
             let (extents, end) = self.service.fs.freeing().extents(*file, at.offset)?;

@@ -1,5 +1,6 @@
 //! Measures the space that snapshots do not share. That reads every extent, so a page can end in the middle of a file.
 
+use super::paging::Windows;
 use super::tree::Tree;
 use super::{Catalog, Error, Result, Snapshots};
 use csv_types::snapshot::{Reply, UsageCursor};
@@ -7,11 +8,8 @@ use rustix::fs::FileType;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 
-/// A page reads this many windows of extents. Each snapshot also counts as one, which bounds the size of the reply.
-const WINDOWS_MAX: usize = if cfg!(test) { 4 } else { 1024 };
-
 pub(super) fn measure(service: &Snapshots, from: &UsageCursor) -> Result<Reply> {
-    let mut page = Page { service, own_bytes: BTreeMap::new(), windows: 0 };
+    let mut page = Page { service, own_bytes: BTreeMap::new(), windows: Windows::default() };
     let mut next = None;
     for name in Catalog(service).names(|name| *name >= *from.name)? {
         let start =
@@ -31,26 +29,22 @@ pub(super) fn measure(service: &Snapshots, from: &UsageCursor) -> Result<Reply> 
 struct Page<'a> {
     service: &'a Snapshots,
     own_bytes: BTreeMap<String, u64>,
-    windows: usize,
+    windows: Windows,
 }
 
 impl Page<'_> {
-    fn has_room(&mut self) -> bool {
-        self.windows += 1;
-        self.windows <= WINDOWS_MAX && !self.service.state.is_ending()
-    }
-
     /// Measures the rest of one snapshot. Returns where to continue if the page is full.
     fn add(&mut self, mut at: UsageCursor) -> Result<Option<UsageCursor>> {
         let fs = &self.service.fs;
-        if !self.has_room() {
+        // Each snapshot counts as a window, which bounds the size of the reply.
+        if !self.windows.take(self.service) {
             return Ok(Some(at));
         }
         let Some((root, Some(_))) = Catalog(self.service).named(&at.name)? else { return Ok(None) };
         self.own_bytes.insert(at.name.clone(), 0);
         for file in Tree::whole(fs, root)?.all(FileType::RegularFile).into_iter().skip(at.file) {
             while at.offset < u64::MAX {
-                if !self.has_room() {
+                if !self.windows.take(self.service) {
                     return Ok(Some(at));
                 }
                 let (bytes, end) = fs.freeing().own_bytes(file, at.offset)?;

@@ -4,7 +4,7 @@ use super::rig::*;
 use super::sharing::*;
 use csv_proto::{Access, CopyRange, Open, SnapshotCall, call::Op, reply};
 use csv_types::snapshot::{
-    ENTRIES_MAX, Envelope, Refusal, RefusalKind, Reply, Request, SNAPSHOTS_MAX, UsageCursor,
+    ENTRIES_MAX, Envelope, Refusal, RefusalKind, Reply, Request, SNAPSHOTS_MAX, SpaceCursor, UsageCursor,
 };
 use csv_types::{ByteRange, FileId};
 use std::sync::Arc;
@@ -248,6 +248,16 @@ fn a_fragmented_file_is_compared_measured_and_copied_in_pages() {
             from = next;
         }
         assert!(pages.len() > 2 && pages.iter().sum::<u64>() == 3 * BLOCK, "{pages:?}");
+        let (mut pages, mut from) = (Vec::new(), Some(SpaceCursor::default()));
+        while let Some(cursor) = from {
+            let request =
+                Request::Space { paths: vec!["missing".into(), ".snapshots/s".into()], from: cursor };
+            let Ok(Reply::Space { blocks, next, .. }) = ask(&b, &request) else { panic!() };
+            pages.push((blocks[1].own_bytes, blocks[1].shared_bytes));
+            from = next;
+        }
+        let sums = pages.iter().fold((0, 0), |sum, page| (sum.0 + page.0, sum.1 + page.1));
+        assert!(pages.len() > 2 && sums == (3 * BLOCK, (AGED_EXTENTS - 3) * BLOCK), "{pages:?}");
         let (src, dst) = (Some(at(rig, ".snapshots/s/f").into()), Some(file.into()));
         let copied = b.ok(Op::CopyRange(CopyRange { src, dst, len: AGED_MIB * MIB, ..Default::default() }));
         assert!(matches!(copied.body, Some(reply::Body::Count(count)) if count.value == 16 * MIB));
