@@ -196,14 +196,14 @@ fn a_failback_keeps_what_a_vm_wrote_at_both_sites() -> Result<()> {
     let sites = Sites::up("Replica")?;
     let socket = sites.socket(SECOND);
     sites.run(FIRST, "two_vms_are_replicated")?;
-    let replicated = sites.run(FIRST, &format!("mv {socket} {socket}.cut; md5sum <$V/web/disk.img"))?;
+    let replicated = sites.run(FIRST, &format!("mv {socket} {socket}.cut; md5sum <$V/web/a/disk.img"))?;
     sites.run(SECOND, "csvctl site failover")?;
-    let diverged =
-        sites.run(FIRST, "csvctl vm stop web --kill >&2; put $V/web/disk.img 9; md5sum <$V/web/disk.img")?;
+    let diverged = sites
+        .run(FIRST, "csvctl vm stop web --kill >&2; put $V/web/a/disk.img 9; md5sum <$V/web/a/disk.img")?;
     sites.run(FIRST, &format!("mv {socket}.cut {socket}; within 60 alerted vm-failed-over"))?;
     let notes = sites.run(SECOND, "csvctl site failback --to site1 2>&1")?;
-    ensure!(notes.contains("web has run here while") && !notes.contains("idle has run"), "{notes}");
-    ensure!(sites.run(FIRST, "md5sum <$V/web/disk.img")? == replicated);
+    ensure!(notes.contains("web may have run at both sites") && !notes.contains("idle may have"), "{notes}");
+    ensure!(sites.run(FIRST, "md5sum <$V/web/a/disk.img")? == replicated);
     ensure!(sites.run(FIRST, "the_held_undo_snapshot_is_restored")? == diverged);
     sites.run(SECOND, "test ! -e /ClusterStorage/Replica/web")?;
     sites.finish()
@@ -274,7 +274,12 @@ fn files_return_to_their_own_paths_and_a_failback_checks_first() -> Result<()> {
     let before = sites.run(FIRST, files)?;
     sites
         .run(SECOND, "csvctl site failover --force; has_states running=3; a_missing_bridge_stops_nothing")?;
-    sites.run(SECOND, "csvctl site failback --to site1")?;
+    // The second command waits for the first, whose task continues.
+    let notes = sites.run(
+        SECOND,
+        "csvctl api POST /v1/site-failbacks '{\"to\": \"site1\"}' >&2; csvctl site failback --to site1 2>&1",
+    )?;
+    ensure!(notes.contains("both may have run at both sites") && !notes.contains("has failed"), "{notes}");
     ensure!(sites.run(FIRST, &format!("has_states running=3; {files}"))? == before, "files were renamed");
     sites.finish()
 }

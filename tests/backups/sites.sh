@@ -144,10 +144,10 @@ a_missing_bridge_stops_nothing() {
 }
 
 two_vms_are_replicated() {
-    mkdir $V/web
-    put $V/web/disk.img 1 16
+    mkdir -p $V/web/a
+    put $V/web/a/disk.img 1 16
     put $V/idle.img 1 16
-    add web $V/web/disk.img --start
+    add web $V/web/a/disk.img --start
     add idle $V/idle.img
     csvctl snapshot schedule set dr --all-vms --every 10s --keep 2 --replicate-to site2:Replica
     within 60 is_replicated_since 0
@@ -161,5 +161,5 @@ the_held_undo_snapshot_is_restored() {
     [[ $held == web@undo-* ]]
     csvctl vm stop web --kill >&2
     csvctl vm restore web "$held" >&2
-    md5sum <$V/web/disk.img
+    md5sum <$V/web/a/disk.img
 }

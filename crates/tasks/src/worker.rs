@@ -128,15 +128,13 @@ fn supervise_helper<T: DeserializeOwned>(
 
 /// The error for a helper that has not replied in time.
 fn overdue(operation: &Operation, limit_s: u32) -> Problem {
-    let (subject, check) = match operation {
-        Operation::Backup(_) => ("the directory of the backups", "its mount"),
-        Operation::Replication(job) => match &**job {
-            LinkJob::Post { host, .. } => (host.as_str(), "the SSH connection"),
-            LinkJob::Status(_) | LinkJob::Push { .. } | LinkJob::Compare { .. } => {
-                ("the destination", "its volume and the SSH connection")
-            }
-        },
-        _ => ("the volume", "the volume with `csvctl volume list`"),
+    let (subject, check) = if let Operation::Replication(job) = operation {
+        let host = if let LinkJob::Post { host, .. } = &**job { host } else { "the destination" };
+        (host, "it and the SSH connection")
+    } else if let Operation::Backup(_) = operation {
+        ("the directory of the backups", "its mount")
+    } else {
+        ("the volume", "the volume with `csvctl volume list`")
     };
     let detail = format!("{subject} did not respond within {limit_s} s");
     Problem::new(ProblemKind::Conflict, detail, &format!("Check {check}, and try again."))

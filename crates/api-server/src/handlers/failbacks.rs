@@ -200,7 +200,9 @@ impl Failback {
         batch.clean_up(&in_order, &Failback::resume);
         self.call_first_site(batch, false)?;
         // A VM that has failed keeps its snapshots, so that the next attempt continues from them.
-        let returned = Vec::from_iter(all.into_iter().filter(|name| !batch.has_failed(name)));
+        // A failback that this one has waited for may have removed it already.
+        let is_left = |name: &String| !batch.has_failed(name) && db.resources.contains_key(name);
+        let returned = Vec::from_iter(all.into_iter().filter(is_left));
         batch.clean_up(&Selection::of(&returned, WIDTH, "deleting the snapshots of"), &|call| {
             let (_, vm, id) = vm_of(call)?;
             call.task(format!("Delete the snapshots of the failback of {}", vm.name), move |_, task| {
@@ -259,7 +261,11 @@ impl Return {
         let db = call.fresh_db()?;
         let call = &self.local(call, &db);
         if self.is_done(&db) {
-            return if self.order.vm.online && !check { vms::start(call) } else { Ok(false.into()) };
+            let mut change = if self.order.vm.online && !check { vms::start(call)? } else { false.into() };
+            // The reply that first said so may have been lost.
+            let held = Returned::of(&db, self.id).and_then(|returned| returned.held);
+            change.notes.extend(held.map(|snapshot| custody::divergence(call.name(), &snapshot)));
+            return Ok(change);
         }
         let set = ReplicaSet::all(self.replicas.clone()).pop().filter(ReplicaSet::is_complete);
         let set =

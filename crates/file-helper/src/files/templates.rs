@@ -32,11 +32,17 @@ pub fn as_own_directory(mut like: Attributes) -> Attributes {
     like
 }
 
+/// Removes it and those above it, as far as they are empty and have the mark.
 pub(super) fn remove_directory(path: &Path) -> io::Result<()> {
-    match rustix::fs::getxattr(path, DIRECTORY_ATTRIBUTE, &mut [0; 8][..])
-        .and_then(|_| rustix::fs::rmdir(path))
-    {
-        Err(Errno::NODATA | Errno::NOENT | Errno::NOTEMPTY) => Ok(()),
-        other => Ok(other?),
+    for directory in path.ancestors() {
+        match rustix::fs::getxattr(directory, DIRECTORY_ATTRIBUTE, &mut [0; 8][..])
+            .and_then(|_| rustix::fs::rmdir(directory))
+        {
+            // An earlier attempt may have removed it.
+            Ok(()) | Err(Errno::NOENT) => {}
+            Err(Errno::NODATA | Errno::NOTEMPTY) => break,
+            Err(error) => return Err(error.into()),
+        }
     }
+    Ok(())
 }

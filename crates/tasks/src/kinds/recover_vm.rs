@@ -235,10 +235,9 @@ impl RecoverVm {
                 for at in 0..self.saved.len() {
                     let (file, key) = (&self.saved[at], self.key_of(&self.saved[at]));
                     let copy = format!("{DIRECTORY}/{}/{}", key.map_or("", |key| &key.name), file.path);
-                    let mut directories = staged::directories(task, (&file.volume, &copy))?.into_iter();
-                    // A directory that is created for the VM goes away with it, after a test or a failback.
-                    let own = directories.next().map(as_own_directory);
-                    self.saved[at].directories = own.into_iter().chain(directories).collect();
+                    // The directories that are created for the VM go away with it, after a test or a failback.
+                    let directories = staged::directories(task, (&file.volume, &copy))?;
+                    self.saved[at].directories = directories.into_iter().map(as_own_directory).collect();
                 }
                 Ok(Flow::Next)
             }

@@ -54,10 +54,9 @@ pub fn surrender(db: &ClusterDb, id: Uuid, new: &Lost) -> Vec<Command> {
     };
     let old = lost(db, id);
     let is_news = old.as_ref().is_none_or(|old| old.site_failovers < new.site_failovers);
-    let new = Lost {
-        has_diverged: old.map_or_else(|| has_run_unreported(db, vm), |old| old.has_diverged),
-        ..new.clone()
-    };
+    let has_diverged =
+        new.has_diverged || old.map_or_else(|| has_run_unreported(db, vm), |old| old.has_diverged);
+    let new = Lost { has_diverged, ..new.clone() };
     let stop = match has_neighbour(db, vm) {
         true => Command::ResourceOffline { name: vm.name.clone() },
         false => Command::GroupOffline {
@@ -78,6 +77,11 @@ fn has_run_unreported(db: &ClusterDb, vm: &Resource) -> bool {
     watches(db)
         .filter_map(|watch| watch.silent_since_unix_ms)
         .any(|since| is_active(db, vm) || has_changed(since))
+}
+
+#[must_use]
+pub fn divergence(vm: &str, snapshot: &str) -> String {
+    format!("{vm} may have run at both sites; the held snapshot {snapshot} has what it wrote here")
 }
 
 /// How another site has come to have a VM.

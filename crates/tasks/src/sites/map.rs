@@ -25,7 +25,9 @@ pub fn check_bridge(name: &str) -> Result<()> {
 }
 
 pub fn edited(mut map: SiteMap, edit: SiteMapEdit) -> Result<SiteMap> {
-    for (entries, edits) in [(&mut map.bridges, edit.bridges), (&mut map.paths, edit.paths)] {
+    let plain = |path: String| PathBuf::from_iter(Path::new(&path).components()).display().to_string();
+    let paths = edit.paths.into_iter().map(|(there, here)| (plain(there), here.map(plain))).collect();
+    for (entries, edits) in [(&mut map.bridges, edit.bridges), (&mut map.paths, paths)] {
         entries.retain(|there, _| !edits.contains_key(there));
         entries.extend(edits.into_iter().filter_map(|(there, here)| Some((there, here?))));
     }
@@ -85,6 +87,19 @@ mod tests {
 
     fn pairs(pairs: &[(&str, &str)]) -> Bridges {
         pairs.iter().map(|(from, to)| ((*from).to_owned(), (*to).to_owned())).collect()
+    }
+
+    #[test]
+    fn an_edit_changes_only_its_entries_however_a_path_is_spelt() {
+        let map = SiteMap { bridges: pairs(&[("a", "x"), ("b", "y")]), paths: pairs(&[("/iso", "/old")]) };
+        let edit = SiteMapEdit {
+            bridges: [("a".into(), None)].into(),
+            paths: [("/iso/".into(), Some("/new//".into()))].into(),
+        };
+        assert_eq!(
+            edited(map, edit).unwrap(),
+            SiteMap { bridges: pairs(&[("b", "y")]), paths: pairs(&[("/iso", "/new")]) }
+        );
     }
 
     #[test]

@@ -27,10 +27,12 @@ pub fn give_up(node: &dyn Backend, id: Uuid, lost: &Lost) -> Result<()> {
         return Ok(());
     }
     let db = node.fresh_db()?;
-    let commands = custody::surrender(&db, id, lost);
-    if let Some(vm) = db.vm_by_id(id).filter(|vm| !commands.is_empty() && edits::is_active(&db, vm)) {
-        let _stopped_by_the_commands = node.control(&vm.name, "kill");
-    }
+    let vm = db
+        .vm_by_id(id)
+        .filter(|vm| edits::is_active(&db, vm) && !custody::surrender(&db, id, lost).is_empty());
+    // This selects how the commands stop it, and fails unless a node has the VM.
+    let has_diverged = vm.is_some_and(|vm| node.control(&vm.name, "kill").is_ok());
+    let commands = custody::surrender(&db, id, &Lost { has_diverged, ..lost.clone() });
     // A failback may be completing.
     node.order_unless_changed(&db, &[&custody::count_key(id)], commands).map(drop)
 }

@@ -33,7 +33,7 @@ pub trait VmRecord: Serialize + DeserializeOwned {
 pub struct Lost {
     pub site: String,
     pub site_failovers: u32,
-    /// It has run here while that site could not be reached, so its disks here may have writes from after the failover.
+    /// It was running here when this cluster heard of that, or has run while that site could not be reached.
     #[serde(default)]
     pub has_diverged: bool,
 }
@@ -80,6 +80,9 @@ pub struct Returned {
     pub set: Uuid,
     /// They are the base of its next replication.
     pub has_replicas: bool,
+    /// The undo snapshot that was held, because the VM had diverged.
+    #[serde(default)]
+    pub held: Option<String>,
 }
 
 /// The VM is a copy for a test failover.

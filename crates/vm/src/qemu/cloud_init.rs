@@ -126,7 +126,7 @@ fn check_yaml(name: &str, document: Option<&String>) -> Result<(), String> {
         document.map(|text| serde_norway::from_str::<Option<BTreeMap<String, IgnoredAny>>>(text)).transpose();
     parsed
         .map(drop)
-        .map_err(|error| format!("{name} is not valid YAML, so the guest would ignore it: {error}"))
+        .map_err(|error| format!("{name} is not a valid YAML mapping, so the guest would ignore it: {error}"))
 }
 
 fn ssh_keys(properties: &Properties) -> Result<Vec<String>, String> {
@@ -140,7 +140,11 @@ fn ssh_keys(properties: &Properties) -> Result<Vec<String>, String> {
             format!("{SSH_KEYS}: key {} is not a complete public key in OpenSSH's format; use a file such as id_ed25519.pub", at + 1)
         })
     };
-    lines.enumerate().map(key).collect()
+    let keys = lines.enumerate().map(key).collect::<Result<Vec<_>, _>>()?;
+    if keys.is_empty() && !text.is_empty() {
+        return Err(format!("{SSH_KEYS} has only comments, and no key"));
+    }
+    Ok(keys)
 }
 
 fn parsed<T>(
@@ -366,6 +370,7 @@ mod tests {
             &[(USER_DATA, "#cloud-config\npackages:\n\t- nginx")],
             &[(USER_DATA, "#cloud-config\n- nginx")],
             &[(NETWORK_CONFIG, "version: 2\n  ethernets: {")],
+            &[(SSH_KEYS, &format!("# {KEY}"))],
             &[(ADDRESS, "10.0.0.5")],
             &[(GATEWAY, "10.0.0.1")],
             &[(DNS, "10.0.0.300")],

@@ -177,13 +177,11 @@ impl RecoverVm {
     /// What a VM has written here while it also ran at the other site exists nowhere else, so it must not expire.
     pub(super) fn hold_diverged_disks(&mut self, task: &Running) -> Result<()> {
         let db = task.node().fresh_db()?;
-        let lost = self.label.id.and_then(|id| custody::lost(&db, id)).filter(|lost| lost.has_diverged);
-        let (Some(lost), Some(undo)) = (lost, &mut self.undo) else { return Ok(()) };
+        let has_diverged =
+            self.label.id.and_then(|id| custody::lost(&db, id)).is_some_and(|lost| lost.has_diverged);
+        let Some(undo) = self.undo.as_mut().filter(|_| has_diverged) else { return Ok(()) };
         undo.hold(task)?;
-        let text = format!(
-            "{} has run here while {} could not be reached, so it may have run at both sites; the held snapshot {} has what it wrote here",
-            self.name, lost.site, undo.name
-        );
+        let text = custody::divergence(&self.name, &undo.name);
         task.note([text.clone()]);
         task.event("resource-warning", text);
         Ok(())
@@ -241,7 +239,8 @@ impl RecoverVm {
         }
         let (Some(id), Source::Replica { .. }) = (self.label.id, &self.source) else { return Vec::new() };
         if let Some(set) = self.site.returned_set {
-            return vec![Returned { set, has_replicas: true }.stored(id)];
+            let held = self.undo.as_ref().filter(|undo| undo.is_held).map(|undo| undo.name.clone());
+            return vec![Returned { set, has_replicas: true, held }.stored(id)];
         }
         let home = |(original, file): (&String, &csv_file_helper::files::Staged)| {
             let first_volume = self.site.parts.get(original)?.1.clone()?;
