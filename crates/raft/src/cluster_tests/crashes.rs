@@ -2,7 +2,7 @@
 //! nothing that was refused ever happens.
 
 use super::net::Faults;
-use super::{ATTEMPT, Cluster, PATIENCE};
+use super::{Cluster, PATIENCE};
 use crate::error::ProposeError;
 use crate::metrics::Role;
 use crate::types::VoterId;
@@ -100,7 +100,7 @@ async fn torment(count: u64, rounds: u32, seed: u64) {
     for client in clients {
         client.await.unwrap();
     }
-    let applied = cluster.leader().await.linearizable_read(ATTEMPT * 5).await.unwrap();
+    let applied = cluster.applied().await;
     for id in 1..=count {
         cluster.handle(id).wait_for(PATIENCE, |m| m.applied >= applied).await.unwrap();
     }

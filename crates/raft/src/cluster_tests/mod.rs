@@ -7,6 +7,7 @@ pub(crate) mod machine;
 mod members;
 mod net;
 
+use crate::ReadError;
 use crate::error::{ProposeError, Stop};
 use crate::handle::Handle;
 use crate::metrics::{Metrics, Role};
@@ -177,9 +178,24 @@ impl Cluster {
         panic!("nothing was confirmed");
     }
 
+    /// The last index that the leader has applied. A voter that has just returned can depose the leader before it answers.
+    async fn applied(&self) -> Option<u64> {
+        let read = async {
+            loop {
+                match self.leader().await.linearizable_read(ATTEMPT).await {
+                    Ok(applied) => return applied,
+                    Err(ReadError::NotLeader { .. } | ReadError::NoQuorum(_)) => {}
+                    Err(error @ ReadError::Fatal(_)) => panic!("{error}"),
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(PATIENCE, read).await.expect("a leader confirms a read")
+    }
+
     /// Waits until a node's machine has everything that the leader's has.
     async fn caught_up(&self, id: VoterId) {
-        let applied = self.leader().await.linearizable_read(PATIENCE).await.unwrap();
+        let applied = self.applied().await;
         let handle = self.handle(id);
         handle.wait_for(PATIENCE, |m| m.applied >= applied).await.expect("it catches up");
     }
