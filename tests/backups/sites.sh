@@ -72,6 +72,8 @@ the_second_site_is_prepared() {
     ip link add sandbox up type bridge
     mkdir /ClusterStorage/Replica/media
     head -c 1M /dev/zero >/ClusterStorage/Replica/media/tools.iso
+    csvctl site map --path /unused/=/a
+    equal "$(csvctl --json site map --unset /unused/ | jq '.paths | length')" 0
     csvctl site map --bridge prod=standby --path $V/iso=/ClusterStorage/Replica/media
 }
 

@@ -9,6 +9,7 @@ use anyhow::{Result, ensure};
 use csv_api_client::model::{
     FailoverAction, FailoverStep, SiteFailback, SiteFailover, SiteMap, SiteMapEdit, SiteReclaim,
 };
+use std::path::Path;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum SiteCommand {
@@ -115,11 +116,10 @@ fn map(api: &Api, MapArgs { bridge, path, unset }: MapArgs) -> Result<()> {
     let mut map: SiteMap = api.get("/v1/site-map")?;
     let mut edit = SiteMapEdit::default();
     for name in unset {
-        let entries = if map.bridges.contains_key(&name) { &mut edit.bridges } else { &mut edit.paths };
-        ensure!(
-            map.bridges.contains_key(&name) || map.paths.contains_key(&name),
-            "the map has no entry for {name:?}"
-        );
+        let is_bridge = map.bridges.contains_key(&name);
+        let is_path = map.paths.keys().any(|there| Path::new(there) == Path::new(&name));
+        ensure!(is_bridge || is_path, "the map has no entry for {name:?}");
+        let entries = if is_bridge { &mut edit.bridges } else { &mut edit.paths };
         entries.insert(name, None);
     }
     edit.bridges.extend(bridge.into_iter().map(|(there, here)| (there, Some(here))));

@@ -81,7 +81,9 @@ fn has_run_unreported(db: &ClusterDb, vm: &Resource) -> bool {
 
 #[must_use]
 pub fn divergence(vm: &str, snapshot: &str) -> String {
-    format!("{vm} may have run at both sites; the held snapshot {snapshot} has what it wrote here")
+    format!(
+        "{vm} may have run at both sites, so a hold was put on the snapshot {snapshot} with what it wrote here"
+    )
 }
 
 /// How another site has come to have a VM.

@@ -14,6 +14,7 @@ pub mod take_back;
 
 use crate::worker::in_helper;
 use crate::{Backend, Result, edits};
+use csv_cluster::groups::site_watch;
 use csv_file_helper::files::Operation;
 use csv_file_helper::replication::LinkJob;
 use records::Lost;
@@ -26,13 +27,14 @@ pub fn give_up(node: &dyn Backend, id: Uuid, lost: &Lost) -> Result<()> {
     if custody::surrender(&*node.db()?, id, lost).is_empty() {
         return Ok(());
     }
-    let db = node.fresh_db()?;
-    let vm = db
-        .vm_by_id(id)
-        .filter(|vm| edits::is_active(&db, vm) && !custody::surrender(&db, id, lost).is_empty());
-    // This selects how the commands stop it, and fails unless a node has the VM.
-    let has_diverged = vm.is_some_and(|vm| node.control(&vm.name, "kill").is_ok());
+    let (db, view) = (node.fresh_db()?, node.view()?);
+    let active = db.vm_by_id(id).filter(|vm| edits::is_active(&db, vm));
+    // After an outage, the database still has the state from before it for a VM that waits for this news.
+    let has_diverged = active.is_some_and(|vm| site_watch::wait_reason(&db, &view, vm).is_none());
     let commands = custody::surrender(&db, id, &Lost { has_diverged, ..lost.clone() });
+    if let Some(vm) = active.filter(|_| !commands.is_empty()) {
+        let _stopped_by_the_commands = node.control(&vm.name, "kill");
+    }
     // A failback may be completing.
     node.order_unless_changed(&db, &[&custody::count_key(id)], commands).map(drop)
 }
