@@ -462,7 +462,7 @@ impl RecoverVm {
     }
 
     fn publish(&mut self, task: &Running) -> Result<Flow> {
-        self.hold_diverged_disks(task)?;
+        self.hold_diverged_disks(task, &*task.node().db()?)?;
         self.files.values().try_for_each(|file| staged::publish(task, file))?;
         let db = task.node().fresh_db()?;
         task.commit_with(self.definition(&db)?);

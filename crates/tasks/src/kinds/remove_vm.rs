@@ -54,7 +54,8 @@ impl RemoveVm {
         let files = self.files.iter().map(|file| file.path.clone()).collect();
         let usage = usage::others_of(task, &self.name, files, Intent::Delete, &Vec::from_iter(volumes))?;
         // The snapshots of a failback have their own copies of the backing files.
-        let failbacks = give_back::snapshot_names(task, self.id)?;
+        let db = task.node().fresh_db()?;
+        let failbacks = give_back::snapshot_names(task, &db, self.id)?;
         let is_failback = |user: &User| matches!(user, User::Snapshot(name) if failbacks.contains(name));
         let mut usage = usage.without(|user| *user == User::Backing(self.name.clone()) || is_failback(user));
         for file in &self.more {
@@ -63,7 +64,6 @@ impl RemoveVm {
             }
         }
         usage.check()?;
-        let db = task.node().fresh_db()?;
         task.commit_with(edits::removal(&db, named_vm(&db, &self.name)?)?);
         Ok(Flow::Next)
     }

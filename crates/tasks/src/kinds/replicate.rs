@@ -70,7 +70,7 @@ impl Replicate {
         sets::check_complete(&set)?;
         let (destinations, label) = (statuses.of_set(task, plan, &set)?, set[0].label());
         replica.sending = Some(label.id);
-        let db = task.node().fresh_db()?;
+        let db = task.node().db()?;
         let records =
             plan.recording(task, &plan.keys[1], replica).into_iter().chain(reporter::guarding(&db, plan));
         task.node().order_all(&db, records.collect())?;

@@ -53,9 +53,8 @@ pub(super) fn snapshots(task: &Running, db: &ClusterDb, vm: Uuid, is_received: b
 }
 
 /// The names of those that were taken here, if the VM has failed over to this cluster.
-pub(crate) fn snapshot_names(task: &Running, vm: Uuid) -> Result<Vec<String>> {
-    let db = task.node().fresh_db()?;
-    let parts = Origin::of(&db, vm).map(|_| snapshots(task, &db, vm, false)).transpose()?;
+pub(crate) fn snapshot_names(task: &Running, db: &ClusterDb, vm: Uuid) -> Result<Vec<String>> {
+    let parts = Origin::of(db, vm).map(|_| snapshots(task, db, vm, false)).transpose()?;
     Ok(parts.iter().flatten().map(|part| part.label().name.clone()).collect())
 }
 

@@ -68,8 +68,8 @@ impl UndoSnapshot {
     }
 
     /// Keeps it from expiring, and from being deleted for its space.
-    pub(crate) fn hold(&mut self, task: &Running) -> Result<()> {
-        let inventory = self.inventory(task, &*task.node().fresh_db()?);
+    pub(crate) fn hold(&mut self, task: &Running, db: &ClusterDb) -> Result<()> {
+        let inventory = self.inventory(task, db);
         inventory.check_listed(&self.volumes)?;
         for part in &inventory.parts {
             Store { node: task, volume: &part.volume }

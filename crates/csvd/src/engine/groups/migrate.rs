@@ -393,9 +393,8 @@ async fn expect_group(
     see(engine, |db| comes(db, name, generation, engine.me()))
         .await
         .map_err(|()| format!("this node has no record of an incoming move of group {name}"))?;
-    let (reply, answer) = tokio::sync::oneshot::channel();
-    engine.groups.send(News::Expect { group: name.to_owned(), generation, paused, reply })?;
-    super::answered(answer, QUICK).await.map(drop)
+    let request = |reply| News::Expect { group: name.to_owned(), generation, paused, reply };
+    engine.groups.ask(request, QUICK).await.map(drop)
 }
 
 /// The target's part: everything is open here, and the guest is waited for.
@@ -407,9 +406,10 @@ async fn prepare(
     hardware: Value,
 ) -> Result<Value, String> {
     let step = async |what: What, limit: Duration| {
-        let (reply, answer) = tokio::sync::oneshot::channel();
-        engine.groups.send(News::Prepare { group: name.to_owned(), generation, what, reply })?;
-        super::answered(answer, limit).await
+        engine
+            .groups
+            .ask(|reply| News::Prepare { group: name.to_owned(), generation, what, reply }, limit)
+            .await
     };
     for (spec, own_host) in to_prepare(engine, name, generation, machine)? {
         let resource = spec.name.clone();

@@ -252,6 +252,13 @@ impl Groups {
             .map_err(|_| "csvd is too busy with resource operations; try again".to_owned())
     }
 
+    /// Sends a request to the driver, and waits for its reply.
+    async fn ask(&self, request: impl FnOnce(Reply) -> News, limit: Duration) -> Result<Value, String> {
+        let (reply, answer) = oneshot::channel();
+        self.send(request(reply))?;
+        answered(answer, limit).await
+    }
+
     /// The entry point `control` of a resource that is open here.
     pub(crate) async fn control(
         &self,
@@ -264,9 +271,8 @@ impl Groups {
             return Err(format!("the verb \"{verb}\" is reserved for the cluster; use \"pause\""));
         }
         let entry = Entry::Control { verb: verb.to_owned(), arguments };
-        let (reply, answer) = oneshot::channel();
-        self.send(News::Ask { what: What::Call { resource: resource.to_owned(), entry }, reply })?;
-        answered(answer, limit).await
+        let what = What::Call { resource: resource.to_owned(), entry };
+        self.ask(|reply| News::Ask { what, reply }, limit).await
     }
 
     /// Is nothing of any group left on this node, apart from paused guests?

@@ -175,12 +175,11 @@ impl RecoverVm {
     }
 
     /// What a VM has written here while it also ran at the other site exists nowhere else, so it must not expire.
-    pub(super) fn hold_diverged_disks(&mut self, task: &Running) -> Result<()> {
-        let db = task.node().fresh_db()?;
+    pub(super) fn hold_diverged_disks(&mut self, task: &Running, db: &ClusterDb) -> Result<()> {
         let has_diverged =
-            self.label.id.and_then(|id| custody::lost(&db, id)).is_some_and(|lost| lost.has_diverged);
+            self.label.id.and_then(|id| custody::lost(db, id)).is_some_and(|lost| lost.has_diverged);
         let Some(undo) = self.undo.as_mut().filter(|_| has_diverged) else { return Ok(()) };
-        undo.hold(task)?;
+        undo.hold(task, db)?;
         let text = custody::divergence(&self.name, &undo.name);
         task.note([text.clone()]);
         task.event("resource-warning", text);
