@@ -6,6 +6,7 @@
 use super::Told;
 use crate::engine::Engine;
 use csv_cluster::db::{Command, Group, GroupState, ResourceState, ResourceStatus};
+use csv_types::NodeId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -50,7 +51,7 @@ async fn tell_group(engine: &Engine, name: &str, told: Told, sent: &mut Sent) {
             .filter(|(name, status)| db.resources.get(*name).is_some_and(|known| known.status != **status))
             .map(|(name, status)| (name.clone(), status.clone()))
             .collect();
-        status_commands(engine, group, &told, news)
+        status_commands(engine.me(), group, &told, news)
     };
     if commands.is_empty() {
         return;
@@ -69,7 +70,7 @@ async fn tell_group(engine: &Engine, name: &str, told: Told, sent: &mut Sent) {
 }
 
 fn status_commands(
-    engine: &Engine,
+    node: NodeId,
     group: &Group,
     told: &Told,
     news: BTreeMap<String, ResourceStatus>,
@@ -79,20 +80,45 @@ fn status_commands(
     let status = |state, resources| Command::GroupStatus {
         name: group.name.clone(),
         generation: told.generation,
-        node: engine.me(),
+        node,
         state,
         resources,
     };
     let news: Vec<(String, ResourceStatus)> = news.into_iter().collect();
-    let mut commands: Vec<Command> =
-        news.chunks(BATCH).map(|part| status(None, part.iter().cloned().collect())).collect();
-    if let Some(state) = state {
-        // After its resources: whoever waits for a group that is online finds them online.
-        commands.push(status(Some(state), BTreeMap::new()));
+    let mut parts = news.chunks(BATCH).map(|part| part.iter().cloned().collect::<BTreeMap<_, _>>());
+    // The group's state goes with the last resources, so whoever waits for one of them finds the other up to date.
+    let last = parts.next_back();
+    let mut commands: Vec<Command> = parts.map(|part| status(None, part)).collect();
+    if last.is_some() || state.is_some() {
+        commands.push(status(state, last.unwrap_or_default()));
     }
     if moving && told.released {
-        let (name, generation, node) = (group.name.clone(), told.generation, engine.me());
+        let (name, generation) = (group.name.clone(), told.generation);
         commands.push(Command::GroupReleased { name, generation, node });
     }
     commands
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use csv_cluster::db::GroupPolicy;
+
+    #[test]
+    fn a_group_changes_its_state_in_one_command_with_its_last_resources() {
+        let group = Group { state: GroupState::Pending, ..Group::new("g", GroupPolicy::default(), 0) };
+        let sent = |state, count: usize| {
+            let told = Told { generation: 1, state, resources: BTreeMap::new(), released: false };
+            let news = (0..count).map(|number| (number.to_string(), ResourceStatus::default())).collect();
+            Vec::from_iter(status_commands(NodeId(1), &group, &told, news).into_iter().map(|command| {
+                let Command::GroupStatus { state, resources, .. } = command else { panic!("{command:?}") };
+                (state.is_some(), resources.len())
+            }))
+        };
+        assert_eq!(sent(GroupState::Online, 0), [(true, 0)]);
+        assert_eq!(sent(GroupState::Online, 1), [(true, 1)]);
+        assert_eq!(sent(GroupState::Online, BATCH + 1), [(false, BATCH), (true, 1)]);
+        assert_eq!(sent(GroupState::Pending, 1), [(false, 1)]);
+        assert_eq!(sent(GroupState::Pending, 0), []);
+    }
 }
