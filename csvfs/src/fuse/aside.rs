@@ -12,6 +12,7 @@ use crate::client::inode::Inode;
 use anyhow::{Context, Result};
 use csv_sys::pool::Pool;
 use csv_sys::proc::Process;
+use csv_types::ByteRange;
 use csv_types::mount_point::MountPoint;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -31,7 +32,7 @@ use std::time::Duration;
 
 /// First argument of such a process; the mount point follows.
 pub(crate) const ARGUMENT: &str = "--aside";
-/// The name of the threads that run [`Job::WriteBack`].
+/// The name of the threads that run [`Job::WriteBack`] and [`Job::CountDirty`].
 const WRITE_BACK_THREAD: &str = "write-back";
 /// More than the callers' threads can start and abandon.
 const THREADS_MAX: usize = 16_384;
@@ -53,7 +54,7 @@ struct Helper {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HelperThread {
-    /// It runs a [`Job::WriteBack`].
+    /// It runs a job that writeback or a handover waits for.
     WriteBack,
     Other,
 }
@@ -138,6 +139,10 @@ impl Aside {
         Some(attr)
     }
 
+    pub(super) fn is_dirty(&self, inode: &Inode, range: ByteRange) -> bool {
+        matches!(self.run(&Job::CountDirty { node: inode.into(), range }), Some(Outcome::Count(1..)))
+    }
+
     /// `None` if the thread belongs to another process.
     pub(super) fn thread(&self, thread: u32) -> Option<HelperThread> {
         match Process(self.pid.load(Ordering::Relaxed)).text(&format!("task/{thread}/comm")).as_str() {
@@ -183,8 +188,10 @@ pub(crate) fn run(original: &Path) -> Result<()> {
         let Some(RecvAncillaryMessage::ScmRights(mut fds)) = control.drain().next() else { continue };
         let Some(mut socket) = fds.next().map(UnixStream::from) else { continue };
         let Ok(job) = serde_json::from_reader::<_, Job>(std::io::BufReader::new(&socket)) else { continue };
-        let (pool, path) =
-            (if matches!(job, Job::WriteBack { .. }) { &writebacks } else { &others }, mount_point.path());
+        let (pool, path) = (
+            if matches!(job, Job::WriteBack { .. } | Job::CountDirty { .. }) { &writebacks } else { &others },
+            mount_point.path(),
+        );
         csv_sys::pool::retry_failed_starts();
         pool.run(move || {
             let _may_be_abandoned =

@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 
 /// `FILEID_INO64_GEN`: node number (high half first) and generation, as FUSE names its inodes (fs/fuse/inode.c in Linux).
 const HANDLE_TYPE: i32 = 0x81;
+/// The same on every architecture that csvfs supports.
+const SYS_CACHESTAT: libc::c_long = 451;
 /// The kernel discards all attributes while a local truncation runs, which may wait for the coordinator.
 const FETCH_LIMIT: Duration = Duration::from_secs(120);
 
@@ -45,6 +47,11 @@ pub(super) enum Job {
         node: Node,
         ranges: Vec<ByteRange>,
     },
+    /// Returns how many pages of the range are dirty, and never waits for one.
+    CountDirty {
+        node: Node,
+        range: ByteRange,
+    },
     /// Returns the attributes that the kernel has, and never waits for a page.
     ReadAttr(Node),
     RaiseSize {
@@ -59,6 +66,7 @@ pub(super) enum Job {
 pub(super) enum Outcome {
     Done,
     Attr(KernelAttr),
+    Count(u64),
     /// The file has been removed, or its volume unmounted.
     CannotOpen,
     Failed,
@@ -108,6 +116,9 @@ impl Job {
                     ranges.iter().for_each(|range| write_back(file, *range));
                     Ok(Outcome::Done)
                 });
+            }
+            Job::CountDirty { node, range } => {
+                return with(node, OFlags::RDONLY, &|file| count_dirty(file, *range));
             }
             Job::ReadAttr(node) => {
                 return with(node, OFlags::PATH, &|file| {
@@ -159,6 +170,16 @@ fn write_back(file: &OwnedFd, range: ByteRange) {
     // The error of an earlier writeback ends the call early, once. The application's own sync still reports it.
     if !has_waited() {
         has_waited();
+    }
+}
+
+fn count_dirty(file: &OwnedFd, range: ByteRange) -> Result<Outcome, Errno> {
+    // `struct cachestat_range`, and `struct cachestat`, which counts the cached pages and then the dirty ones.
+    let (range, mut counts) = ([range.start, range.len()], [0_u64; 5]);
+    // SAFETY: both arrays have the layout that cachestat(2) expects, and outlive the call.
+    match unsafe { libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0) } {
+        0 => Ok(Outcome::Count(counts[1])),
+        _ => Err(Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO)),
     }
 }
 

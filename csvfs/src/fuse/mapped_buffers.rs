@@ -9,6 +9,7 @@
 //!   them, and fetches them again. If a page may have left before the read arrived, the read fails with EAGAIN.
 
 use super::abi::{self, IoIn};
+use super::aside::Aside;
 use super::device::Device;
 use super::linux;
 use super::mappers::{Mappers, Mapping};
@@ -19,6 +20,7 @@ use crate::client::VolumeClient;
 use crate::client::channel::Caller;
 use crate::client::channel::unanswered::SENT_AGAIN;
 use crate::client::inode::Inode;
+use crate::client::inode::mapped::PAGE_BYTES;
 use csv_types::ByteRange;
 use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
@@ -57,7 +59,8 @@ struct LastRead {
 pub(super) struct Race {
     reads: Vec<u64>,
     arrived: Instant,
-    has_unchanged_page: bool,
+    /// The offsets of its pages that may be a buffer.
+    unchanged: Vec<u64>,
 }
 
 #[derive(Debug)]
@@ -66,6 +69,7 @@ pub(super) struct MappedBuffers {
     device: Arc<Device>,
     client: Arc<VolumeClient>,
     waiting: Arc<Waiting>,
+    aside: Arc<Aside>,
     pools: ProcessPools,
     reads: Mutex<Reads>,
     read_ended: Condvar,
@@ -77,6 +81,7 @@ impl MappedBuffers {
         device: Arc<Device>,
         client: Arc<VolumeClient>,
         waiting: Arc<Waiting>,
+        aside: Arc<Aside>,
     ) -> Arc<MappedBuffers> {
         Arc::new(MappedBuffers {
             mappers: Mappers::new(
@@ -87,6 +92,7 @@ impl MappedBuffers {
             device,
             client,
             waiting,
+            aside,
             pools: ProcessPools::new("mapped-reads"),
             reads: Mutex::default(),
             read_ended: Condvar::new(),
@@ -107,6 +113,10 @@ impl MappedBuffers {
             .unwrap_or_default();
         let last = LastRead { arrived: last.arrived.max(earliest), ..last };
         drop(reads);
+        if last.is_refused {
+            let source = ByteRange::at(io.offset, io.size.into()).align_out(procfs::page_size());
+            inode.mapped.lock().early_writebacks.explain(last.arrived, source);
+        }
         let buffers = self.clone();
         let is_guest = self.client.chan.guests.contains(who.handle);
         let turn = self.pools.enter(who.pid, is_guest);
@@ -156,13 +166,9 @@ impl MappedBuffers {
         if data.is_empty() || mappings.iter().all(|mapping| mapping.inode.is_none()) {
             return Ok(data);
         }
-        // A refusal leaves the buffer dirty, and the kernel writes the source of the repeated read back before it pins that again.
-        let source = ByteRange::at(io.offset, io.size.into()).align_out(procfs::page_size());
         let may_have_left = |mappings: &[Mapping]| {
-            mappings.iter().filter_map(|mapping| mapping.inode.as_ref()).any(|mapped| {
-                let expected = (last.is_refused && mapped.file == inode.file).then_some(source);
-                mapped.mapped.lock().early_writebacks.any_since(last.arrived, expected)
-            })
+            let mut files = mappings.iter().filter_map(|mapping| mapping.inode.as_ref());
+            files.any(|file| file.mapped.lock().early_writebacks.any_since(last.arrived, last.is_refused))
         };
         let patience = if may_have_left(&mappings) { COPY_MAX } else { SLEEP_PATIENCE };
         let call = match doing(who.pid, patience) {
@@ -202,12 +208,12 @@ impl MappedBuffers {
     /// Call this in the request loop. A buffer is dirty from the moment it is pinned, so it comes back unchanged.
     pub(super) fn writeback_arrived(&self, inode: &Inode, offset: u64, data: &[u8]) -> Race {
         let (mut mapped, arrived) = (inode.mapped.lock(), Instant::now());
-        let has_unchanged_page = mapped.has_unchanged(offset, data);
-        if has_unchanged_page {
+        let unchanged = mapped.unchanged(offset, data);
+        if !unchanged.is_empty() {
             mapped.early_writebacks.add(arrived, ByteRange::at(offset, data.len() as u64));
         }
         drop(mapped);
-        Race { reads: self.reads.lock().unknown.keys().copied().collect(), arrived, has_unchanged_page }
+        Race { reads: self.reads.lock().unknown.keys().copied().collect(), arrived, unchanged }
     }
 
     /// Adds to `data` what asynchronous reads have put into its pages since the kernel copied them. Fails if that may be lost.
@@ -236,14 +242,19 @@ impl MappedBuffers {
             return Ok(());
         }
         drop(reads);
-        // Earlier kernels may have replaced the page already, and would return its successor before that has been read.
-        let now = linux::keeps_pages_during_writeback()
-            .then(|| self.retrieve(request, inode, offset, data.len()))
-            .flatten();
+        let now = self.retrieve(request, inode, offset, data.len());
+        if !linux::keeps_pages_during_writeback() {
+            // The kernel may have replaced a page, and returns its successor before that has been read. A successor is never dirty.
+            let is_safe = |page: &u64| {
+                is_same_page(data, now.as_deref().unwrap_or_default(), page - offset)
+                    || self.aside.is_dirty(inode, ByteRange::at(*page, PAGE_BYTES as u64))
+            };
+            return race.unchanged.iter().all(is_safe).then_some(()).ok_or(Errno::IO);
+        }
         match now {
             Some(now) => data.iter_mut().zip(now).for_each(|(byte, now)| *byte = now),
-            None if race.has_unchanged_page => return Err(Errno::IO),
-            None => {}
+            None if race.unchanged.is_empty() => {}
+            None => return Err(Errno::IO),
         }
         Ok(())
     }
@@ -268,6 +279,13 @@ impl MappedBuffers {
     }
 }
 
+/// Whether the page at `offset` of a writeback is still in the cache, with the same bytes.
+fn is_same_page(written: &[u8], cached: &[u8], offset: u64) -> bool {
+    let start = usize::try_from(offset).unwrap_or(usize::MAX);
+    let range = start..written.len().min(start.saturating_add(PAGE_BYTES));
+    written.get(range.clone()) == cached.get(range)
+}
+
 /// For the buffer `pieces`: each file that it maps, the offset there, and the part of the data.
 fn stores<'a>(
     pieces: &'a [ByteRange],
@@ -289,6 +307,14 @@ mod tests {
     use super::*;
     use crate::client::inode::InodeTable;
     use csv_types::FileId;
+
+    #[test]
+    fn a_page_that_is_missing_or_filled_is_not_the_same() {
+        let (written, mut cached) = (vec![1; 2 * PAGE_BYTES + 10], vec![1; 2 * PAGE_BYTES]);
+        cached[PAGE_BYTES] = 2;
+        assert_eq!([0, 4096, 8192].map(|at| is_same_page(&written, &cached, at)), [true, false, false]);
+        assert!(is_same_page(&written, &written, 8192));
+    }
 
     #[test]
     fn a_buffer_is_split_at_the_edges_of_mappings() {

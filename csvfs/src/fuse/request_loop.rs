@@ -156,9 +156,9 @@ impl RequestLoop {
             meta_pool.clone(),
             hidden.server.pool.clone(),
             waiting.clone(),
-            aside,
+            aside.clone(),
         );
-        let buffers = MappedBuffers::new(device.clone(), client.clone(), waiting.clone());
+        let buffers = MappedBuffers::new(device.clone(), client.clone(), waiting.clone(), aside);
         let slow = Slow::new(device.clone(), client.clone(), waiting);
         let goes_on = device.goes_on();
         RequestLoop {

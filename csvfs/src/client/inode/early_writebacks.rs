@@ -1,27 +1,48 @@
 //! The writebacks of a file that may have taken the buffer of a read from the kernel before the read's reply. Pure.
+//!
+//! A refused read leaves its buffer dirty. If that is part of its source, the kernel writes it back before each repetition pins it
+//! again. Such a writeback is *explained*, and refuses no repeated read: another thread may take the next repetition.
 
 use csv_types::ByteRange;
 use std::collections::VecDeque;
 use std::time::Instant;
 
-/// Two decide every question.
-const KEPT_MAX: usize = 2;
+/// Older ones count as unexplained.
+const KEPT_MAX: usize = 64;
 
 #[derive(Debug, Default)]
-pub(crate) struct EarlyWritebacks(VecDeque<(Instant, ByteRange)>);
+pub(crate) struct EarlyWritebacks {
+    /// Newest first.
+    kept: VecDeque<Writeback>,
+    newest_forgotten: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Writeback {
+    arrived: Instant,
+    range: ByteRange,
+    is_explained: bool,
+}
 
 impl EarlyWritebacks {
-    pub(crate) fn add(&mut self, now: Instant, range: ByteRange) {
-        self.0.push_front((now, range));
-        self.0.truncate(KEPT_MAX);
+    pub(crate) fn add(&mut self, arrived: Instant, range: ByteRange) {
+        self.kept.push_front(Writeback { arrived, range, is_explained: false });
+        if self.kept.len() > KEPT_MAX {
+            self.newest_forgotten = self.kept.pop_back().map(|oldest| oldest.arrived);
+        }
     }
 
-    /// True if there was one after `time`, apart from one inside `expected`.
-    pub(crate) fn any_since(&self, time: Option<Instant>, expected: Option<ByteRange>) -> bool {
-        let mut recent = self.0.iter().filter(|(at, _)| Some(*at) > time);
-        recent.next().is_some_and(|(_, range)| {
-            !expected.is_some_and(|expected| expected.contains(range)) || recent.next().is_some()
-        })
+    /// A repeated read of `source` has arrived from a thread that had no buffer pinned at `time`. It explains one writeback.
+    pub(crate) fn explain(&mut self, time: Option<Instant>, source: ByteRange) {
+        let mut recent = self.kept.iter_mut().filter(|of| Some(of.arrived) > time);
+        if let Some(last) = recent.find(|of| source.contains(&of.range)) {
+            last.is_explained = true;
+        }
+    }
+
+    pub(crate) fn any_since(&self, time: Option<Instant>, is_repeated: bool) -> bool {
+        self.newest_forgotten > time
+            || self.kept.iter().any(|of| Some(of.arrived) > time && !(is_repeated && of.is_explained))
     }
 }
 
@@ -30,14 +51,34 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
+    const PAGE: ByteRange = ByteRange { start: 0, end: 4096 };
+
+    fn times() -> (Option<Instant>, Instant) {
+        let start = Instant::now();
+        (Some(start), start + Duration::from_secs(1))
+    }
+
     #[test]
-    fn only_one_expected_writeback_is_harmless() {
-        let (mut early, start, page) = (EarlyWritebacks::default(), Instant::now(), ByteRange::new(0, 4096));
-        let later = start + Duration::from_secs(1);
-        early.add(later, page);
-        let expected = [None, Some(ByteRange::new(4096, 8192)), Some(page)];
-        assert_eq!(expected.map(|expected| early.any_since(Some(start), expected)), [true, true, false]);
-        early.add(later, page);
-        assert!(early.any_since(Some(start), Some(page)) && !early.any_since(Some(later), None));
+    fn a_repeated_read_explains_one_writeback_of_its_source() {
+        let (mut early, (start, later)) = (EarlyWritebacks::default(), times());
+        early.add(later, PAGE);
+        early.explain(start, ByteRange::new(4096, 8192));
+        assert!(early.any_since(start, true));
+        early.explain(start, PAGE);
+        assert!(!early.any_since(start, true) && early.any_since(start, false));
+        early.add(later, PAGE);
+        early.add(later, PAGE);
+        (0..2).for_each(|_| early.explain(start, PAGE));
+        assert!(early.any_since(start, true) && !early.any_since(Some(later), false));
+    }
+
+    #[test]
+    fn threads_that_take_turns_are_not_refused_for_each_other() {
+        let (mut early, (start, later)) = (EarlyWritebacks::default(), times());
+        for turn in 0..=KEPT_MAX {
+            early.add(later, PAGE);
+            early.explain(start, PAGE);
+            assert_eq!(early.any_since(start, true), turn == KEPT_MAX);
+        }
     }
 }

@@ -96,13 +96,14 @@ impl Mapped {
         shown
     }
 
-    /// True if one of these pages is as it was shown.
-    pub(crate) fn has_unchanged(&self, offset: u64, data: &[u8]) -> bool {
-        (page_number(offset)..).zip(data.chunks(PAGE_BYTES)).any(|(number, part)| {
+    /// The offsets of those pages that are as they were shown.
+    pub(crate) fn unchanged(&self, offset: u64, data: &[u8]) -> Vec<u64> {
+        let pages = (page_number(offset)..).zip(data.chunks(PAGE_BYTES)).filter(|(number, part)| {
             self.pages
-                .get(&number)
+                .get(number)
                 .is_some_and(|page| page.bytes.as_deref().unwrap_or(&ZEROS).starts_with(part))
-        })
+        });
+        pages.map(|(number, _)| number * PAGE_BYTES as u64).collect()
     }
 
     /// The parts of `part_bytes` each that have pages.
@@ -185,9 +186,9 @@ mod tests {
         let mut file = vec![b'b'; 4096];
         merge(&mut file, &shown, &page);
         assert_eq!((file[2], file[3], file[4], file[4095]), (b'b', b'x', b'b', b'b'));
-        assert!(!mapped.has_unchanged(4096, &page));
+        assert!(mapped.unchanged(4096, &page).is_empty());
         mapped.show(4096, 4096, &page, 0);
-        assert!(mapped.has_unchanged(4096, &page));
+        assert_eq!(mapped.unchanged(4096, &page), [4096]);
         assert_eq!(changed(&mapped.shown(4096, &page), &page), None, "the same page again changes nothing");
     }
 
