@@ -102,7 +102,7 @@ pub struct VmLabel {
     pub name: String,
     /// Its resource type.
     pub kind: String,
-    /// The properties that it was running with, or would have started with.
+    /// The properties for its next cold start: those that it was running with, and the pending edits.
     pub properties: std::collections::BTreeMap<String, String>,
     /// The absolute path of each of its files without symbolic links, by the path in its configuration.
     pub files: std::collections::BTreeMap<String, String>,
@@ -127,6 +127,9 @@ pub struct VmLabel {
     /// Set if it is, or will be, a replica. Earlier releases recorded none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<VmPart>,
+    /// Of a replica: it is from an administrator of this cluster, so its properties need no consent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_trusted: bool,
 }
 
 /// The place of a replica among those that hold one instant of a VM. Each has the files of one volume.

@@ -38,7 +38,7 @@ pub struct SnapshotVm {
     pub name: String,
     /// Its resource type.
     pub kind: String,
-    /// Empty except for administrators.
+    /// Those for its next cold start, with the pending edits. Empty except for administrators.
     pub properties: BTreeMap<String, String>,
     /// The guest agent had frozen the guest's file systems.
     pub quiesced: bool,
@@ -58,6 +58,13 @@ pub struct SnapshotVm {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
     pub part: Option<VmPart>,
+    /// The policies of the VM and its group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub policies: Option<serde_json::Value>,
+    /// It was taken in this cluster, or received with `--trust`, as from a paired site. A failover accepts all its properties.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trusted: bool,
 }
 
 /// A snapshot, or its part on one volume.

@@ -38,8 +38,9 @@ pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
         backing: vm.backing,
         cluster: uuid(vm.cluster),
         site_failovers: vm.site_failovers,
-        policies: None,
+        policies: vm.policies,
         part: vm.part,
+        is_trusted: vm.trusted,
     });
     if let Some(vm) = vm.as_ref().filter(|vm| vm.id.and_then(|id| site_failovers(db, id)) > vm.site_failovers)
     {

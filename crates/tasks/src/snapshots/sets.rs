@@ -94,6 +94,8 @@ impl Part {
             cluster: vm.cluster.map(|id| id.to_string()),
             site_failovers: vm.site_failovers,
             part: vm.part,
+            policies: vm.policies,
+            trusted: vm.is_trusted || !is_received,
         });
         model::Snapshot {
             directory: mount_point::of(&node.config().mount_dir, &self.volume)

@@ -37,19 +37,26 @@ pub fn prefix(vm: &str) -> String {
     vm.chars().enumerate().map(|(at, c)| if is_kept(at, c) { c } else { '_' }).chain(['@']).collect()
 }
 
-/// Describes a VM as it runs now, or would start. Also returns whether it has a guest.
+/// Describes a VM as it would start, with the files that it has now as well. Also returns whether it has a guest.
 pub(crate) fn describe(node: &dyn Backend, db: &ClusterDb, vm: &Resource) -> Result<(VmLabel, bool)> {
     let is_placed = db.groups.get(&vm.group).is_some_and(|group| group.owner.is_some());
     let is_active = is_placed && !matches!(vm.status.state, ResourceState::Offline | ResourceState::Failed);
     let status = if is_active { settled_status(node, vm)? } else { GuestStatus::default() };
-    let running = status.properties.clone();
-    let properties = vm_copy::without_secrets(running.unwrap_or_else(|| vm.properties.clone()));
+    let configured = vm_copy::without_secrets(vm.properties.clone());
+    let properties = status.properties.clone().map_or_else(|| configured.clone(), vm_copy::without_secrets);
+    let has_pending_edits = !csv_vm::qemu::differences(&properties, &configured).is_empty();
     // The definition of a libvirt guest may have edits for its next start.
     let live_disks = status.live_disks().into_iter().flatten().map(|(_, path)| path.into()).collect();
-    let (id, running) = (db.vm_id(vm), Resource { properties: properties.clone(), ..vm.clone() });
-    let job = VmFilesJob::Describe { vm: running, live_disks, mark: Some(id), volumes: readable(db) };
-    let files: VmFiles = in_helper(node, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)?;
-    Ok((label_of(node, db, vm, properties, files)?, is_active && status.status != "off"))
+    let (mark, running) = (Some(db.vm_id(vm)), Resource { properties, ..vm.clone() });
+    let ask = |job| in_helper::<VmFiles>(node, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S);
+    let mut own = ask(VmFilesJob::Describe { vm: running, live_disks, mark, volumes: readable(db) })?;
+    if has_pending_edits {
+        let VmFiles { files, backing, .. } =
+            ask(VmFilesJob::Reachable { vm: vm.clone(), mark, volumes: readable(db) })?;
+        own.files.extend(files);
+        own.backing.extend(backing);
+    }
+    Ok((label_of(node, db, vm, configured, own)?, is_active && status.status != "off"))
 }
 
 /// A query that has waited behind a live migration is answered by the node that the guest has left.
@@ -91,6 +98,7 @@ pub(crate) fn label_of(
         site_failovers: crate::sites::custody::site_failovers(db, id),
         policies: Some(serde_json::json!(policies)),
         part: None,
+        is_trusted: false,
     })
 }
 
