@@ -56,7 +56,7 @@ pub(crate) struct ReceiveArgs {
     /// Applies to the received snapshots of the same schedule.
     #[command(flatten)]
     keep: KeepArgs,
-    /// Accept set-user-ID and set-group-ID programs, and attributes that can grant privileges.
+    /// Accept set-user-ID and set-group-ID programs, attributes that can grant privileges, and all properties of a VM.
     #[arg(long)]
     trust: bool,
     /// List the resume tokens of unfinished transfers instead.
@@ -271,6 +271,7 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
     };
     let mut receiver = Receiver::open(input)?;
     receiver.is_trusted = args.trust;
+    receiver.origin.vm.iter_mut().for_each(|vm| vm.trusted &= args.trust);
     let token = receiver.token;
     let (origin, base) = admit(&api, volume, receiver.origin.clone(), token)?;
     let retention = args.keep.retention();

@@ -159,7 +159,8 @@ impl Link {
         }
         let mut options = keep.map(Retention::options).unwrap_or_default();
         // Whoever may run csvctl there is its administrator.
-        options.extend(stream.is_privileged().then(|| "--trust".to_owned()));
+        let is_trusted = transfer.snapshot.origin.vm.as_ref().is_some_and(|vm| vm.trusted);
+        options.extend((is_trusted || stream.is_privileged()).then(|| "--trust".to_owned()));
         let mut peer = self.start("receive", options)?;
         let sent =
             transfer.send(&stream, meter(peer.0.stdin.take().context("no pipe")?, transfer.bytes()), confirm);

@@ -4,6 +4,7 @@ use super::{Mode, RecoverVm, Source};
 use crate::sites::records::{Home, Origin, Returned, TestVm, VmRecord};
 use crate::sites::{custody, isolation, map};
 use crate::snapshots::replica_set::{ReplicaSet, place_of};
+use crate::snapshots::sets::Part;
 use crate::snapshots::store::Store;
 use crate::snapshots::vm::Policies;
 use crate::{Backend, Result, Running, names, paths, templates};
@@ -43,7 +44,12 @@ pub(super) struct Site {
 
 impl RecoverVm {
     pub fn from_replica(db: &ClusterDb, (name, mode): (String, Mode), set: &ReplicaSet) -> Result<RecoverVm> {
-        let (label, snapshot) = (set.vm().cloned().unwrap_or_default(), &set.label().name);
+        let (mut label, snapshot) = (set.vm().cloned().unwrap_or_default(), &set.label().name);
+        label.is_trusted = set
+            .parts
+            .iter()
+            .map(Part::label)
+            .all(|of| !of.is_received || of.vm.iter().all(|vm| vm.is_trusted));
         let (mut saved, mut site) = (Vec::new(), Site { map: map::of(db), ..Site::default() });
         if !set.label().is_received {
             site.map = SiteMap::default();
