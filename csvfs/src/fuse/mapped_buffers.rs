@@ -121,12 +121,11 @@ impl MappedBuffers {
         let is_guest = self.client.chan.guests.contains(who.handle);
         let turn = self.pools.enter(who.pid, is_guest);
         // Writeback does not wait for a queue. A read that it overtakes there is refused if need be.
-        if !turn.is_queued {
-            self.reads.lock().unknown.insert(who.request, None);
-        }
+        let began = (!turn.is_queued).then(|| self.begin(who.request));
         turn.run(move || {
-            buffers.reads.lock().unknown.insert(who.request, None);
-            let outcome = buffers.read_now(who, &inode, io, last);
+            let began = began.unwrap_or_else(|| buffers.begin(who.request));
+            let held = linux::keeps_pages_during_writeback().then_some(began);
+            let outcome = buffers.read_now(who, &inode, io, (last, held));
             // Any reply may wait for writeback, which need not wait for one that fills no unknown buffer.
             if outcome.is_err() || buffers.reads.lock().unknown.get(&who.request) == Some(&None) {
                 buffers.end(who.request);
@@ -152,6 +151,12 @@ impl MappedBuffers {
         }
     }
 
+    /// Every writeback after the returned time waits for this read.
+    fn begin(&self, request: u64) -> Instant {
+        self.reads.lock().unknown.insert(request, None);
+        Instant::now()
+    }
+
     fn end(&self, request: u64) {
         let mut reads = self.reads.lock();
         if let Some(Some(_)) = reads.unknown.remove(&request) {
@@ -160,7 +165,13 @@ impl MappedBuffers {
         self.read_ended.notify_all();
     }
 
-    fn read_now(&self, who: Caller, inode: &Arc<Inode>, io: IoIn, last: LastRead) -> Result<Vec<u8>, Errno> {
+    fn read_now(
+        &self,
+        who: Caller,
+        inode: &Arc<Inode>,
+        io: IoIn,
+        (last, held): (LastRead, Option<Instant>),
+    ) -> Result<Vec<u8>, Errno> {
         let read = || self.client.reader.read(who, inode, io.offset, io.size as usize);
         let (data, mappings) = (self.waiting.during(who, inode.file, read)?, self.mappers.recent(who.pid));
         if data.is_empty() || mappings.iter().all(|mapping| mapping.inode.is_none()) {
@@ -168,7 +179,9 @@ impl MappedBuffers {
         }
         let may_have_left = |mappings: &[Mapping]| {
             let mut files = mappings.iter().filter_map(|mapping| mapping.inode.as_ref());
-            files.any(|file| file.mapped.lock().early_writebacks.any_since(last.arrived, last.is_refused))
+            files.any(|file| {
+                file.mapped.lock().early_writebacks.any_since(last.arrived, held, last.is_refused)
+            })
         };
         let patience = if may_have_left(&mappings) { COPY_MAX } else { SLEEP_PATIENCE };
         let call = match doing(who.pid, patience) {
@@ -186,16 +199,18 @@ impl MappedBuffers {
                 return if is_mapped { self.store(who, &pieces, &data).map(|()| data) } else { Ok(data) };
             }
         }
-        let writable = || {
-            Vec::from_iter(
-                self.mappers.current(who.pid).iter().filter(|mapping| mapping.is_writable).cloned(),
-            )
-        };
-        if may_have_left(&mappings) && may_have_left(&writable()) {
-            self.reads.lock().last_of_thread.entry(who.pid).or_default().is_refused = true;
+        let mut mappings = mappings.to_vec();
+        if may_have_left(&mappings) {
+            mappings =
+                self.mappers.current(who.pid).iter().filter(|mapping| mapping.is_writable).cloned().collect();
+        }
+        // No writeback gives up between the check and the reply.
+        let mut reads = self.reads.lock();
+        if may_have_left(&mappings) {
+            reads.last_of_thread.entry(who.pid).or_default().is_refused = true;
             return Err(Errno::AGAIN);
         }
-        self.reads.lock().unknown.insert(who.request, Some(Instant::now()));
+        reads.unknown.insert(who.request, Some(Instant::now()));
         Ok(data)
     }
 
@@ -226,14 +241,19 @@ impl MappedBuffers {
         data: &mut [u8],
     ) -> Result<(), Errno> {
         let mut reads = self.reads.lock();
-        let is_copied = |reads: &Reads, read: &u64| match reads.unknown.get(read) {
-            Some(reply) => reply.is_some_and(|began| began.elapsed() >= COPY_MAX),
-            None => true,
+        let mut has_given_up = false;
+        let is_awaited = |reply: &Option<Instant>, has_given_up: bool| {
+            reply.map_or(!has_given_up, |began| began.elapsed() < COPY_MAX)
         };
-        while !race.reads.iter().all(|read| is_copied(&reads, read)) {
-            if race.arrived.elapsed() >= PINNED_MAX {
-                inode.mapped.lock().early_writebacks.add(Instant::now(), ByteRange::ALL);
-                break;
+        while race
+            .reads
+            .iter()
+            .filter_map(|read| reads.unknown.get(read))
+            .any(|reply| is_awaited(reply, has_given_up))
+        {
+            if !has_given_up && race.arrived.elapsed() >= PINNED_MAX {
+                inode.mapped.lock().early_writebacks.give_up(Instant::now());
+                has_given_up = true;
             }
             self.read_ended.wait_for(&mut reads, COPY_MAX / 4);
         }

@@ -14,7 +14,8 @@ const KEPT_MAX: usize = 64;
 pub(crate) struct EarlyWritebacks {
     /// Newest first.
     kept: VecDeque<Writeback>,
-    newest_forgotten: Option<Instant>,
+    /// The last time at which one was forgotten, or stopped waiting for a read.
+    doubted: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -28,7 +29,7 @@ impl EarlyWritebacks {
     pub(crate) fn add(&mut self, arrived: Instant, range: ByteRange) {
         self.kept.push_front(Writeback { arrived, range, is_explained: false });
         if self.kept.len() > KEPT_MAX {
-            self.newest_forgotten = self.kept.pop_back().map(|oldest| oldest.arrived);
+            self.doubted = self.doubted.max(self.kept.pop_back().map(|oldest| oldest.arrived));
         }
     }
 
@@ -40,9 +41,18 @@ impl EarlyWritebacks {
         }
     }
 
-    pub(crate) fn any_since(&self, time: Option<Instant>, is_repeated: bool) -> bool {
-        self.newest_forgotten > time
-            || self.kept.iter().any(|of| Some(of.arrived) > time && !(is_repeated && of.is_explained))
+    /// A writeback has stopped waiting for a read.
+    pub(crate) fn give_up(&mut self, now: Instant) {
+        self.doubted = Some(now);
+    }
+
+    /// Those after `held` keep their pages until the read is answered.
+    pub(crate) fn any_since(&self, time: Option<Instant>, held: Option<Instant>, is_repeated: bool) -> bool {
+        let mut early = self
+            .kept
+            .iter()
+            .filter(|of| Some(of.arrived) > time && held.is_none_or(|held| of.arrived <= held));
+        self.doubted > time || early.any(|of| !(is_repeated && of.is_explained))
     }
 }
 
@@ -63,13 +73,22 @@ mod tests {
         let (mut early, (start, later)) = (EarlyWritebacks::default(), times());
         early.add(later, PAGE);
         early.explain(start, ByteRange::new(4096, 8192));
-        assert!(early.any_since(start, true));
+        assert!(early.any_since(start, None, true));
         early.explain(start, PAGE);
-        assert!(!early.any_since(start, true) && early.any_since(start, false));
+        assert!(!early.any_since(start, None, true) && early.any_since(start, None, false));
         early.add(later, PAGE);
         early.add(later, PAGE);
         (0..2).for_each(|_| early.explain(start, PAGE));
-        assert!(early.any_since(start, true) && !early.any_since(Some(later), false));
+        assert!(early.any_since(start, None, true) && !early.any_since(Some(later), None, false));
+    }
+
+    #[test]
+    fn a_writeback_that_waits_for_the_read_is_harmless_until_it_gives_up() {
+        let (mut early, (start, later)) = (EarlyWritebacks::default(), times());
+        early.add(later, PAGE);
+        assert!(!early.any_since(start, start, false) && early.any_since(start, Some(later), false));
+        early.give_up(later);
+        assert!(early.any_since(start, start, true));
     }
 
     #[test]
@@ -78,7 +97,7 @@ mod tests {
         for turn in 0..=KEPT_MAX {
             early.add(later, PAGE);
             early.explain(start, PAGE);
-            assert_eq!(early.any_since(start, true), turn == KEPT_MAX);
+            assert_eq!(early.any_since(start, None, true), turn == KEPT_MAX);
         }
     }
 }
