@@ -115,6 +115,10 @@ impl Context {
             .collect();
         let mut done = 0;
         for (result, control) in self.run(&mut controls, in_flight)?.into_iter().zip(&controls) {
+            // The caller continues from a refused piece.
+            if done > 0 && result == i64::from(-libc::EAGAIN) {
+                break;
+            }
             if result < 0 {
                 return Err(io::Error::from_raw_os_error(i32::try_from(-result).unwrap_or(libc::EIO)));
             }

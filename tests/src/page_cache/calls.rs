@@ -98,6 +98,8 @@ fn through_ring(ring: &mut IoUring, request: Request<'_>, submitted: impl FnOnce
     results.sort_unstable();
     let mut done = 0;
     for (_, result) in results {
+        // The caller continues from a refused piece.
+        let result = if done > 0 && result == -libc::EAGAIN { 0 } else { result };
         let count = usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result))?;
         done += count;
         if count < piece {
