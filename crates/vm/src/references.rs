@@ -1,4 +1,4 @@
-//! What a VM refers to besides the files that its copies hold: bridges and read-only disks. Another site has them under other names.
+//! What a VM refers to besides the files that its copies hold: bridges, VLANs and read-only disks. Another site has them under other names.
 
 use crate::qemu;
 use crate::vm_copy::{edited, escaped};
@@ -14,6 +14,8 @@ pub type Bridges = BTreeMap<String, String>;
 pub struct References {
     /// For a libvirt guest, also the names of libvirt's networks.
     pub bridges: Bridges,
+    /// By the same keys. The tags of a libvirt guest's card are numbered.
+    pub vlans: Bridges,
     pub read_only_disks: Vec<String>,
 }
 
@@ -54,13 +56,40 @@ fn connection<'a, 'input>(card: Node<'a, 'input>) -> Option<(&'a str, Attribute<
     Some((mac(card)?, source.attribute_node("network").or(source.attribute_node("bridge"))?))
 }
 
+/// The attribute with each VLAN tag of a libvirt guest, by its key in [`References::vlans`].
+fn tags<'a, 'input>(document: &'a Document<'input>) -> Vec<(String, Attribute<'a, 'input>)> {
+    let of_card = |card: Node<'a, 'input>| {
+        let ids = child(card, "vlan")
+            .into_iter()
+            .flat_map(|vlan| vlan.children())
+            .filter_map(|tag| tag.attribute_node("id"));
+        ids.enumerate().filter_map(move |(number, id)| Some((format!("{}#{number}", mac(card)?), id)))
+    };
+    devices(document, "interface").into_iter().flat_map(of_card).collect()
+}
+
+/// Puts these cards of a built-in VM into other VLANs.
+pub fn retag(properties: &mut Properties, vlans: &Bridges) {
+    qemu::with_option(properties, "vlan", vlans);
+}
+
+/// As [`retag`], for a libvirt guest.
+#[must_use]
+pub fn retagged(definition: &str, vlans: &Bridges) -> String {
+    let Ok(document) = Document::parse(definition) else { return definition.to_owned() };
+    let edits = tags(&document)
+        .into_iter()
+        .filter_map(|(key, id)| Some((id.range_value(), vlans.get(&key)?.clone())));
+    edited(definition, edits.collect())
+}
+
 impl References {
     /// Those of a built-in VM.
     #[must_use]
     pub fn of_properties(properties: &Properties) -> References {
         let read_only_disks =
             qemu::read_only_disks(properties).iter().map(|path| path.display().to_string()).collect();
-        References { bridges: qemu::bridges(properties), read_only_disks }
+        References { bridges: qemu::bridges(properties), vlans: qemu::vlans(properties), read_only_disks }
     }
 
     /// Those of a libvirt guest.
@@ -74,6 +103,7 @@ impl References {
         let disks = devices(&document, "disk").into_iter().filter(is_read_only);
         References {
             bridges: cards.map(|(mac, source)| (mac.to_owned(), source.value().to_owned())).collect(),
+            vlans: tags(&document).into_iter().map(|(key, id)| (key, id.value().to_owned())).collect(),
             read_only_disks: disks
                 .filter_map(|disk| Some(child(disk, "source")?.attribute("file")?.to_owned()))
                 .collect(),
@@ -85,7 +115,7 @@ impl Network {
     /// Edits the properties of a built-in VM. `macs` has the addresses of the original's cards.
     pub fn apply(&self, properties: &mut Properties, macs: &[String]) {
         match self {
-            Network::Mapped(bridges) => qemu::with_bridges(properties, bridges),
+            Network::Mapped(bridges) => qemu::with_option(properties, "bridge", bridges),
             Network::Removed => qemu::without_network(properties),
             Network::Test(bridge) => qemu::on_bridge(properties, bridge, macs),
         }
@@ -149,6 +179,22 @@ mod tests {
             ["tap,bridge=t,mac=m,model=virtio", "tap,bridge=t,mac=n,model=virtio"]
         );
         assert!(cards(Network::Removed).is_empty());
+    }
+
+    #[test]
+    fn vlans_are_replaced_card_by_card() {
+        let mut vm =
+            properties(&[("disk", "/a"), ("nic", "tap,vlan=7,bridge=br0"), ("nic1", "tap,bridge=br0")]);
+        assert_eq!(References::of_properties(&vm).vlans, properties(&[("nic", "7")]));
+        retag(&mut vm, &properties(&[("nic", "107")]));
+        assert_eq!(vm["nic"], "tap,vlan=107,bridge=br0");
+        let domain = |id| {
+            format!(
+                "<domain><devices><interface><mac address='m'/><vlan><tag id='1'/> <tag id='{id}'/></vlan></interface></devices></domain>"
+            )
+        };
+        assert_eq!(References::of_definition(&domain(2)).vlans, properties(&[("m#0", "1"), ("m#1", "2")]));
+        assert_eq!(retagged(&domain(2), &properties(&[("m#1", "9")])), domain(9));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! The seed is built in memory at each start, and depends only on the properties and the VM's identity. It therefore needs no file
 //! that clones, backups and replicas would have to carry, and both ends of a migration build the same.
 
+use super::cloud_copy::Mark;
 use super::stable;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use csv_resource_api::api::{Form, Property, address_with_prefix};
@@ -27,6 +28,8 @@ pub const GATEWAY: &str = "cloud_gateway";
 pub const DNS: &str = "cloud_dns";
 pub const NETWORK_CONFIG: &str = "cloud_network_config";
 pub const USER_DATA: &str = "cloud_user_data";
+/// See [`super::cloud_copy`].
+pub const COPY: &str = "cloud_copy";
 
 /// Of all settings together. They must fit into the record of a snapshot.
 const BYTES_MAX: usize = 32 << 10;
@@ -66,6 +69,10 @@ pub(super) fn properties() -> Vec<Property> {
             "complete network configuration in cloud-init's format, instead of the three settings above",
         ),
         setting(USER_DATA, "user data, such as a #cloud-config document or a script"),
+        setting(
+            COPY,
+            "set by a site failover, so that the guest does not repeat its first boot; it ends with an edit of the settings",
+        ),
     ]
 }
 
@@ -79,6 +86,7 @@ pub(crate) struct CloudInit {
     dns: Vec<String>,
     network_config: Option<String>,
     user_data: Option<String>,
+    copy: Mark,
 }
 
 fn is_host_name(name: &str) -> bool {
@@ -91,7 +99,7 @@ fn is_host_name(name: &str) -> bool {
 }
 
 /// The host name of a VM that has no setting for it.
-fn host_name_of(vm: &str) -> String {
+pub(super) fn host_name_of(vm: &str) -> String {
     if is_host_name(vm) {
         return vm.to_owned();
     }
@@ -160,7 +168,11 @@ fn parsed<T>(
 impl CloudInit {
     /// `None` if the VM does not use cloud-init.
     pub(crate) fn read(properties: &Properties, has_nic: bool) -> Result<Option<CloudInit>, String> {
-        let settings = || properties.iter().filter(|(name, _)| name.starts_with(PREFIX) && *name != ENABLED);
+        let settings = || {
+            properties
+                .iter()
+                .filter(|(name, _)| name.starts_with(PREFIX) && ![ENABLED, COPY].contains(&name.as_str()))
+        };
         if !flag(properties, ENABLED, false) {
             let ignored = settings().next().filter(|_| !properties.contains_key(ENABLED));
             return ignored.map_or(Ok(None), |(name, _)| Err(format!("{name} needs {ENABLED}=true")));
@@ -187,6 +199,7 @@ impl CloudInit {
             })?,
             network_config: document(properties, NETWORK_CONFIG),
             user_data: document(properties, USER_DATA),
+            copy: Mark::of(properties),
         };
         settings.check(has_nic).map(|()| Some(settings))
     }
@@ -253,25 +266,34 @@ impl CloudInit {
         Some(json!({ "version": 1, "config": [card] }).to_string())
     }
 
-    /// The name and contents of each file. JSON is YAML too, and keeps every setting a string.
-    fn files(&self, vm: &str, uuid: &str, mac: Option<&str>) -> Vec<(&'static str, String)> {
-        let user = self.user.as_ref().map_or(json!({}), |name| json!({ "user": { "name": name } }));
+    /// The name and contents of each file with settings. JSON is YAML too, and keeps every setting a string.
+    fn settings(&self, mac: Option<&str>) -> Vec<(&'static str, String)> {
+        let mut vendor = self.copy.vendor_data();
+        vendor.extend(self.user.as_ref().map(|name| ("user".to_owned(), json!({ "name": name }))));
         let mut files = vec![
             ("user-data", self.user_data.clone().unwrap_or_else(|| "#cloud-config\n{}\n".to_owned())),
             // User data overrides it.
-            ("vendor-data", format!("#cloud-config\n{user}\n")),
+            ("vendor-data", format!("#cloud-config\n{}\n", Value::Object(vendor))),
         ];
         files.extend(self.network(mac).map(|network| ("network-config", network)));
-        // cloud-init applies settings only to a new instance, but the host name at each boot.
+        files
+    }
+
+    /// cloud-init applies settings only to a new instance, but the host name at each boot.
+    pub(super) fn instance_id(&self, uuid: &str, mac: Option<&str>) -> String {
+        let files = self.settings(mac);
         let applied =
             Vec::from_iter(files.iter().map(|(_, text)| text).chain(&self.ssh_keys).map(String::as_str));
+        self.copy.instance.clone().unwrap_or_else(|| format!("{uuid}-{:016x}", stable::hash(&applied)))
+    }
+
+    fn files(&self, vm: &str, uuid: &str, mac: Option<&str>) -> Vec<(&'static str, String)> {
         let meta: Value = json!({
-            "instance-id": format!("{uuid}-{:016x}", stable::hash(&applied)),
+            "instance-id": self.instance_id(uuid, mac),
             "local-hostname": self.hostname.clone().unwrap_or_else(|| host_name_of(vm)),
             "public-keys": self.ssh_keys,
         });
-        files.push(("meta-data", meta.to_string()));
-        files
+        [self.settings(mac), vec![("meta-data", meta.to_string())]].concat()
     }
 
     /// A FAT image without a name, open for reading. `mac` is that of the first network card.

@@ -37,7 +37,10 @@ pub(crate) fn clone_properties(original: &Properties, renames: &Properties) -> P
     let (Ok(config), Ok((_, variables))) = (Config::read(original), state_files(original)) else {
         return clone;
     };
-    clone.retain(|key, _| key != "nvram" && key != super::IDENTITY && !EARLIER_PATHS.contains(&key.as_str()));
+    clone.retain(|key, _| {
+        !["nvram", super::IDENTITY, cloud_init::COPY].contains(&key.as_str())
+            && !EARLIER_PATHS.contains(&key.as_str())
+    });
     for (key, value) in &mut clone {
         let parts = split_commas(value.trim()).into_iter();
         if config.disk_names.contains(key) {
@@ -148,13 +151,23 @@ pub(crate) fn bridges(properties: &Properties) -> Properties {
         .collect()
 }
 
-pub(crate) fn with_bridges(properties: &mut Properties, bridges: &Properties) {
-    for (card, bridge) in bridges {
-        let renamed =
-            |part: String| if part.starts_with("bridge=") { format!("bridge={bridge}") } else { part };
+/// The VLAN of each network card that has one, by the card's property.
+pub(crate) fn vlans(properties: &Properties) -> Properties {
+    let Ok(config) = Config::read(properties) else { return Properties::new() };
+    let cards = config.nic_names.into_iter().zip(config.nics);
+    cards.filter_map(|(name, nic)| Some((name, nic.vlan?.to_string()))).collect()
+}
+
+/// Gives an option of each of these cards another value.
+pub(crate) fn with_option(properties: &mut Properties, option: &str, values: &Properties) {
+    for (card, new) in values {
+        let edited = |part: String| match part.split_once('=') {
+            Some((name, _)) if name == option => format!("{option}={new}"),
+            Some(_) | None => part,
+        };
         properties
             .entry(card.clone())
-            .and_modify(|value| *value = join_commas(split_commas(value).into_iter().map(renamed)));
+            .and_modify(|value| *value = join_commas(split_commas(value).into_iter().map(edited)));
     }
 }
 

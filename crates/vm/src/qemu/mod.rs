@@ -76,6 +76,7 @@ mod agent;
 mod aio;
 mod attach;
 mod change;
+pub mod cloud_copy;
 pub mod cloud_init;
 mod command;
 mod config;
@@ -118,7 +119,7 @@ use config::Config;
 pub use config::{GENERATION_ID, HOTPLUG, IDENTITY, TABLET, VHOST_NET};
 pub(crate) use copy::{
     bridges, clone_properties, on_bridge, privileged, read_only_disks, restored_properties, state_files,
-    with_bridges, without_network,
+    vlans, with_option, without_network,
 };
 use csv_resource_api::api::{Context, Failure, Resource, ResourceType, Spec, TypeInfo};
 pub use disk::EMPTY as EMPTY_DRIVE;
