@@ -34,7 +34,7 @@ impl TakeSnapshot {
             return Ok(Flow::Done);
         };
         let first_unix_ms = plan.progress.first_unix_ms.or(Some(now_unix_ms));
-        let mut progress = Progress { first_unix_ms, ..plan.progress.clone() };
+        let mut progress = Progress { first_unix_ms, tried_unix_ms: now_unix_ms, ..plan.progress.clone() };
         let outcome = take(task, &plan, slot, &mut progress.unfrozen).and_then(|taken| {
             (progress.slot_unix_ms, progress.taken_unix_ms) =
                 (Some(slot), Some(taken[0].label().created_unix_ms));

@@ -18,6 +18,8 @@ pub const IN_USE_KEY: &str = "snapshot-schedules";
 const DEFINITION_KEY: &str = "snapshot-schedule.";
 const PROGRESS_KEY: &str = "snapshot-progress.";
 const REPLICA_KEY: &str = "snapshot-replica.";
+/// When a run was last requested. An interval begins then.
+const RUN_KEY: &str = "snapshot-run.";
 const BACKUPS_KEY: &str = "snapshot-backups.";
 /// The progress, the replica and the backups of one VM in a schedule for several.
 const MEMBER_KEYS: [&str; 3] = ["vm-progress.", "vm-replica.", "vm-backups."];
@@ -67,6 +69,9 @@ pub struct Progress {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unfrozen: Option<String>,
     pub error: Option<String>,
+    /// When its task last ran.
+    #[serde(default)]
+    pub tried_unix_ms: u64,
 }
 
 /// Written only by the task that replicates.
@@ -81,6 +86,12 @@ pub struct Replica {
     #[serde(default)]
     pub verified_unix_ms: Option<u64>,
     pub error: Option<String>,
+    /// When its task last ran.
+    #[serde(default)]
+    pub tried_unix_ms: u64,
+    /// When the snapshot was taken that is not sent, because its VM has been at another site since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stale_unix_ms: Option<u64>,
 }
 
 /// Written only by the task that backs up. Backups of other owners in the directory do not count.
@@ -104,6 +115,7 @@ pub struct Plan {
     /// Absent if it makes none.
     pub backups: Option<Backups>,
     pub owner: Owner,
+    pub run_unix_ms: Option<u64>,
     /// The properties that hold `progress`, `replica` and `backups`.
     pub keys: [String; 3],
 }
@@ -111,6 +123,11 @@ pub struct Plan {
 /// The properties of a schedule: its definition, its progress, its replica and its backups.
 pub fn keys(name: &str) -> [String; 4] {
     [DEFINITION_KEY, PROGRESS_KEY, REPLICA_KEY, BACKUPS_KEY].map(|prefix| format!("{prefix}{name}"))
+}
+
+#[must_use]
+pub fn run_key(name: &str) -> String {
+    format!("{RUN_KEY}{name}")
 }
 
 pub(crate) fn load<T: serde::de::DeserializeOwned>(db: &ClusterDb, key: &str) -> Option<T> {
@@ -197,7 +214,16 @@ impl Plan {
             load(db, &keys[0]).unwrap_or_default(),
             replica.unwrap_or(Replica { target, ..Replica::default() }),
         );
-        Plan { name: name.to_owned(), definition, progress, replica, backups, owner, keys }
+        Plan {
+            name: name.to_owned(),
+            definition,
+            progress,
+            replica,
+            backups,
+            owner,
+            run_unix_ms: load(db, &run_key(name)),
+            keys,
+        }
     }
 
     pub fn named(db: &ClusterDb, name: &str) -> Option<Plan> {
@@ -341,9 +367,30 @@ impl Plan {
         u64::from(self.definition.spec.every_s.max(1)) * 1000
     }
 
-    /// The start of the interval that `unix_ms` is in. On a node that lacks the time zone, the time of day is UTC, and the pruning
-    /// reports it.
+    /// The start of the interval that `unix_ms` is in.
     pub fn slot(&self, unix_ms: u64) -> u64 {
+        self.regular_slot(unix_ms).max(self.run_unix_ms.filter(|run| *run <= unix_ms).unwrap_or(0))
+    }
+
+    /// The outcome of a run that was requested for `run_unix_ms`, once its snapshot, replica and backup exist or one has failed.
+    pub fn outcome_of_run(&self, run_unix_ms: u64) -> Option<std::result::Result<(), String>> {
+        let (Progress { slot_unix_ms, error, tried_unix_ms, .. }, since) =
+            (&self.progress, Some(run_unix_ms));
+        let mut steps = vec![(*slot_unix_ms >= since && error.is_none(), error, Some(*tried_unix_ms))];
+        let Replica { base, error, tried_unix_ms, .. } = &self.replica;
+        let replica = (base.map(|(_, at)| at) >= since, error, Some(*tried_unix_ms));
+        steps.extend(self.definition.spec.replicate_to.as_ref().map(|_| replica));
+        let backups = self.backups.iter().map(|own| &own.state);
+        steps.extend(backups.map(|state| (state.last_unix_ms >= since, &state.error, state.failed_unix_ms)));
+        let Some((_, error, tried)) = steps.into_iter().find(|(is_done, ..)| !is_done) else {
+            return Some(Ok(()));
+        };
+        error.clone().filter(|_| tried >= since).map(Err)
+    }
+
+    /// On a node that lacks the time zone, the time of day is UTC, and the pruning
+    /// reports it.
+    fn regular_slot(&self, unix_ms: u64) -> u64 {
         let spec = &self.definition.spec;
         let Some(Ok(at)) = spec.at.as_deref().map(retention::time_of_day) else {
             return unix_ms - unix_ms % self.every_ms();
@@ -380,7 +427,10 @@ impl Plan {
     pub fn needs_replication(&self) -> bool {
         let arrived = self.replica.base.map(|(_, at)| at);
         self.definition.spec.replicate_to.is_some()
-            && self.progress.taken_unix_ms.is_some_and(|at| Some(at) != arrived)
+            && self
+                .progress
+                .taken_unix_ms
+                .is_some_and(|at| ![arrived, self.replica.stale_unix_ms].contains(&Some(at)))
     }
 
     pub fn needs_backup(&self, now_unix_ms: u64) -> bool {
@@ -388,6 +438,7 @@ impl Plan {
         // Each attempt takes a snapshot and enters the history of tasks, so a failure is retried after a part of the interval.
         let has_just_failed = state
             .failed_unix_ms
+            .filter(|at| self.slot(*at) == self.slot(now_unix_ms))
             .is_some_and(|at| at.abs_diff(now_unix_ms) < (self.every_ms() / 20).min(BACKUP_RETRY_MS_MAX));
         !has_just_failed && state.last_unix_ms.is_none_or(|last| self.slot(last) != self.slot(now_unix_ms))
     }
@@ -468,6 +519,7 @@ pub(crate) mod tests {
         let definition = Definition { spec, ..Definition::default() };
         let [_, keys @ ..] = keys("h");
         Plan {
+            run_unix_ms: None,
             name: "h".into(),
             definition,
             progress: Progress::default(),
