@@ -127,13 +127,17 @@ impl Situation<'_> {
                 Work::Replication => plan.definition.spec.replicate_to.clone(),
                 Work::Backup => plan.definition.spec.backup_to.clone(),
             };
-            // The target, the volumes, and whether it has stalled, of each task of this node.
+            // The first replicas of VMs are sent one at a time, so that each can share the blocks of an earlier one.
+            let is_first = |plan: &Plan| {
+                work == Work::Replication && plan.definition.vm_id.is_some() && plan.replica.base.is_none()
+            };
+            // The target, the volumes, whether it has stalled, and that, of each task of this node.
             let (mut lanes, mut waiting) = (Vec::new(), Vec::new());
             for (plan, claim) in plans.iter().filter_map(|plan| Some((*plan, work.claim(plan)?.to_string())))
             {
                 match holders.get(&claim) {
                     Some(task) if task.driver == self.me => {
-                        lanes.push((target(plan), self.volumes(plan), task.stage.is_stalled))
+                        lanes.push((target(plan), self.volumes(plan), task.stage.is_stalled, is_first(plan)))
                     }
                     Some(_) => {}
                     None => waiting.push((plan, claim)),
@@ -151,11 +155,15 @@ impl Situation<'_> {
                 }
                 let (to, from) = (target(plan), self.volumes(plan));
                 // A stall may be the volume's, so it keeps only that volume's work from the target.
-                let ahead = lanes.iter().filter(|(other, volumes, is_stalled)| {
+                let ahead = lanes.iter().filter(|(other, volumes, is_stalled, _)| {
                     *other == to && (*volumes == from || to.is_some() && !is_stalled)
                 });
-                if ahead.count() < limit && started.insert(claim) {
-                    lanes.push((to, from, false));
+                let awaits_relative = is_first(plan)
+                    && ahead.clone().any(|(_, volumes, is_stalled, is_first)| {
+                        *is_first && *volumes == from && !is_stalled
+                    });
+                if !awaits_relative && ahead.count() < limit && started.insert(claim) {
+                    lanes.push((to, from, false, is_first(plan)));
                     due.start.push((work, plan));
                 } else {
                     due.has_queue = true;
