@@ -99,6 +99,23 @@ pub(crate) trait Work: FnOnce(&Api, &Running) -> Result<()> + Send + 'static {}
 impl<F: FnOnce(&Api, &Running) -> Result<()> + Send + 'static> Work for F {}
 
 impl Call {
+    /// For work that the cluster begins by itself.
+    pub(crate) fn internal(api: &Arc<Api>, user: String) -> Call {
+        Call {
+            api: api.clone(),
+            node: Arc::new(Tracked::new(api.node.clone())),
+            is_rehearsal: false,
+            session: Session { user, role: Role::Administer, expires_unix_ms: None },
+            bearer: String::new(),
+            from: String::new(),
+            needs: Role::Administer,
+            names: Vec::new(),
+            uri: axum::http::Uri::default(),
+            revision: None,
+            range: None,
+        }
+    }
+
     pub(crate) fn node(&self) -> &dyn Backend {
         &*self.node
     }

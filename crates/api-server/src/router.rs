@@ -14,7 +14,9 @@ use axum::http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
 use csv_api_client::model::ProblemKind;
-use csv_api_client::model::{BODY_BYTES_MAX, Change, Problem, Role, Session, Task, TaskState, WatchOption};
+use csv_api_client::model::{
+    BODY_BYTES_MAX, Change, Problem, Role, SITE_BODY_BYTES_MAX, Session, Task, TaskState, WatchOption,
+};
 use csv_api_client::rest::{REVISION, REVISION_HEADER, poll_pause};
 use csv_api_client::text::word;
 use csv_node_tools::request::CatchUpBriefly;
@@ -72,6 +74,12 @@ impl Route {
             && !["GET /metrics", "GET /v1/status"].contains(&self.at)
     }
 
+    /// What another site sends grows with its VMs. The body is read before anyone but root is admitted.
+    fn body_bytes_max(self, peer: &Peer) -> usize {
+        let is_from_site = self.at.ends_with("/site-rosters") || self.at.ends_with("/transfers");
+        if is_from_site && matches!(peer, Peer::Root(_)) { SITE_BODY_BYTES_MAX } else { BODY_BYTES_MAX }
+    }
+
     fn parameters(self) -> Vec<Parameter> {
         [(self.query)(), if self.has_task { query::<WatchOption>() } else { Vec::new() }].concat()
     }
@@ -98,11 +106,10 @@ impl Handler {
     }
 
     /// Also returns what the audit trail gets of the body.
-    async fn bind(self, body: Body) -> Result<(Bytes, BoundHandler)> {
+    async fn bind(self, body: Body, bytes_max: usize) -> Result<(Bytes, BoundHandler)> {
         match self {
             Handler::Buffered(handler) => {
-                let whole =
-                    axum::body::to_bytes(body, BODY_BYTES_MAX).await.map_err(|_| Problem::too_large())?;
+                let whole = axum::body::to_bytes(body, bytes_max).await.map_err(|_| Problem::too_large())?;
                 Ok((whole.clone(), Box::new(move |call| handler(call, &whole))))
             }
             Handler::Streamed(handler) => {
@@ -379,7 +386,7 @@ async fn serve(
     request: Request,
 ) -> Result<Response> {
     let (mut parts, body) = request.into_parts();
-    let (body, handler) = handler.bind(body).await?;
+    let (body, handler) = handler.bind(body, route.body_bytes_max(&peer)).await?;
     let names = RawPathParams::from_request_parts(&mut parts, &())
         .await
         .map_err(|error| Problem::not_found(error.body_text()))?;

@@ -2,9 +2,10 @@
 
 use crate::handlers::{
     access, backups, balance, balancers, batches, cluster, control, disk_compactions, disk_imports,
-    disk_moves, disks, failbacks, files, groups, history, level, libvirt, lines, moves, networks, new_volume,
-    nodes, quorum, rehearsals, renames, replicas, resources, rolling_updates, schedules, shutdown, sites,
-    snapshots, subvolumes, templates, types, upkeep, vm_devices, vm_edits, vms, volumes, watch,
+    disk_moves, disks, failovers, files, groups, handovers, history, level, libvirt, lines, moves, networks,
+    new_volume, nodes, quorum, rehearsals, renames, replicas, resources, rolling_updates, schedules,
+    shutdown, sites, snapshots, subvolumes, takeovers, templates, types, upkeep, vm_devices, vm_edits, vms,
+    volumes, watch,
 };
 use crate::route::Route;
 use crate::router::{BINARY, Router, as_json, query};
@@ -320,18 +321,34 @@ fn of_copies(router: &mut Router) {
     );
     let verify = administer("POST /v1/snapshots/{name}/verify", "Compare a snapshot with its replica.");
     router.change(Route { query: query::<SnapshotQuery>, ..verify }, replicas::verify);
+    let transfer =
+        administer("POST /v1/snapshots/{name}/transfers", "Choose the base for a snapshot's replication.");
+    router.exchange(Route { query: query::<SnapshotQuery>, ..transfer }, replicas::begin_transfer);
 }
 
 fn of_sites(router: &mut Router) {
+    router.one(read("GET /v1/site", "Get the other sites, and where each replicated VM is."), sites::get);
+    router.change(administer("PATCH /v1/site", "Change the settings for site recovery."), sites::edit);
+    router.order(
+        administer("POST /v1/site-starts", "Start the VMs that wait for another site after an outage."),
+        sites::start,
+    );
+    router.at_once(
+        administer(
+            "DELETE /v1/site-peers/{host}",
+            "Stop reporting to a site that has replicas, and waiting for it.",
+        ),
+        sites::forget,
+    );
     router.change(
         administer(
             "POST /v1/site-failovers",
-            "Start VMs from their replicas. Result: a `BatchOutcome` for each.",
+            "Move VMs here from the other site, or start them from their replicas. Result: a `BatchOutcome` for each.",
         ),
-        sites::fail_over,
+        failovers::fail_over,
     );
     let plan = read("GET /v1/failover-plan", "List what a site failover would do with each VM.");
-    router.list(Route { query: query::<PlanFilter>, ..plan }, sites::plan);
+    router.list(Route { query: query::<PlanFilter>, ..plan }, failovers::plan);
     router.order(
         administer(
             "DELETE /v1/site-tests",
@@ -340,7 +357,7 @@ fn of_sites(router: &mut Router) {
         sites::remove_tests,
     );
     router.one(
-        read("GET /v1/site-map", "Get this site's names for another's bridges and paths."),
+        read("GET /v1/site-map", "Get this site's names for another's networks and paths."),
         sites::get_map,
     );
     router.change(administer("PATCH /v1/site-map", "Set or remove some of those names."), sites::edit_map);
@@ -349,14 +366,14 @@ fn of_sites(router: &mut Router) {
             "POST /v1/site-failbacks",
             "Return VMs to their first site. Result: a `BatchOutcome` for each.",
         ),
-        failbacks::fail_back,
+        handovers::fail_back,
     );
     router.change(
         administer(
             "POST /v1/site-returns",
-            "Take VMs back, for the other site's failback. Result: a `BatchOutcome` for each.",
+            "Take over the VMs that the other site hands over. Result: a `BatchOutcome` for each.",
         ),
-        failbacks::take_back,
+        takeovers::take_over,
     );
     router.change(
         administer(
@@ -479,6 +496,13 @@ fn of_schedules(router: &mut Router) {
             "Create a schedule, or change some of its settings.",
         ),
         schedules::patch,
+    );
+    router.order(
+        administer(
+            "POST /v1/snapshot-schedules/{name}/runs",
+            "Take, replicate and back up a schedule's snapshots now.",
+        ),
+        schedules::run,
     );
     router.at_once(
         administer("DELETE /v1/snapshot-schedules/{name}", "Remove a schedule; keep its snapshots."),

@@ -76,12 +76,18 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     spawn("api-backing", &api, |api| csv_tasks::backing::watch(&*api.node))?;
     spawn("api-hardware", &api, |api| crate::new_vm::record_hardware(api))?;
     spawn("api-proxmox", &api, |api| csv_tasks::proxmox::record(&*api.node))?;
-    spawn("api-sites", &api, |api| csv_tasks::sites::reporter::run(&api.node))?;
+    spawn("api-sites", &api, |api| {
+        csv_tasks::sites::reporter::run(&api.node, |host, request| {
+            if let Err(problem) = crate::handlers::handovers::serve(api, host, request) {
+                tracing::warn!(%problem, host, "a requested failover was not begun");
+            }
+        })
+    })?;
     spawn("api-history", &api, |api| api.recorder.run(&api.node))?;
     spawn("api-rows", &api, |api| refresh_rows(api))
 }
 
-fn spawn(name: &str, api: &Arc<Api>, work: impl FnOnce(&Api) + Send + 'static) -> anyhow::Result<()> {
+fn spawn(name: &str, api: &Arc<Api>, work: impl FnOnce(&Arc<Api>) + Send + 'static) -> anyhow::Result<()> {
     let api = api.clone();
     let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
         // csvd runs ahead of the guests for its heartbeats. This thread, and what it starts, has no such need.

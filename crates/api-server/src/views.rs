@@ -173,8 +173,8 @@ pub(crate) fn vm(
     let state = vm_state(db, machine);
     let is_settled =
         state == "running" && matches!(group.state, GroupState::Online | GroupState::Partial { .. });
-    let lost = csv_tasks::sites::custody::lost(db, db.vm_id(machine))
-        .map(|lost| format!("it has failed over to {}", lost.site));
+    let away_at = csv_tasks::sites::custody::lost(db, db.vm_id(machine)).map(|lost| lost.site);
+    let lost = away_at.as_ref().map(|site| format!("it has failed over to {site}"));
     Ok(Vm {
         name: machine.name.clone(),
         group: group.name.clone(),
@@ -204,6 +204,7 @@ pub(crate) fn vm(
         revision: machine.revision,
         saved: false,
         template: machine.is_template(),
+        away_at,
     })
 }
 

@@ -47,7 +47,7 @@ fn warn_once(text: &str) {
     }
 }
 
-fn print_notes(notes: &[String]) {
+pub(crate) fn print_notes(notes: &[String]) {
     notes.iter().for_each(|note| eprintln!("csvctl: {note}"));
 }
 

@@ -1,39 +1,45 @@
 //! `csvctl site`.
 
-use crate::api::Api;
+use crate::api::{Api, path};
 use crate::args::key_value;
-use crate::output::{dash, since};
+use crate::output::{columns, dash, either, since};
 use crate::snapshot::query;
 use crate::vm::batch::report;
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use csv_api_client::model::{
-    FailoverAction, FailoverStep, SiteFailback, SiteFailover, SiteMap, SiteMapEdit, SiteReclaim,
+    FailoverAction, FailoverStep, Site, SiteFailback, SiteFailover, SiteMap, SiteMapEdit, SiteReclaim,
+    SiteSettings, Vm,
 };
+use csv_api_client::text::word;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum SiteCommand {
-    /// Show what a failover would do with each virtual machine, in start order, and the age of its replica.
+    /// Show the other sites, and which virtual machines are here, away or under test.
+    Status,
+    /// Rehearse a failover: show what it would do with each virtual machine, in start order, and the age of its replica.
     Plan {
         /// Omit the virtual machines whose replicas are all on other volumes.
         #[arg(long)]
         volume: Option<String>,
     },
-    /// Show or change this site's names for the bridges and ISO images of the other site.
+    /// Show or change this site's names for the bridges, VLANs, subnets and ISO images of the other site.
     Map(MapArgs),
-    /// Start virtual machines from their replicas, with their own UUIDs and MAC addresses.
+    /// Move virtual machines here: with all their writes if the other site responds, and otherwise from their replicas.
     Failover(FailoverArgs),
-    /// Remove the virtual machines of test failovers, with their disks.
+    /// Remove the virtual machines of test failovers, with the disks that the tests have created.
     RemoveTest,
     /// Return virtual machines to their first site with their changes, start them there, and remove them here.
     Failback {
         /// Names of the virtual machines [default: all that have failed over to this cluster].
         #[arg(value_name = "VM")]
         vms: Vec<String>,
-        /// The cluster that `ssh HOST csvctl` administers. With a volume, all files go there instead of to their original ones.
+        /// The cluster that `ssh HOST csvctl` administers. With a volume, all files go there instead of to their original ones
+        /// [default: the host of the last failback].
         #[arg(long, value_name = "HOST[:VOLUME]")]
-        to: String,
-        /// Let that site accept properties that can run programs on a node or reach other files, and libvirt definitions.
+        to: Option<String>,
+        /// Not needed: that site accepts all properties from one that administers it.
         #[arg(long)]
         trust: bool,
     },
@@ -42,6 +48,19 @@ pub(crate) enum SiteCommand {
         /// Names of the virtual machines.
         #[arg(value_name = "VM", required = true)]
         vms: Vec<String>,
+    },
+    /// After an outage, start the virtual machines that wait for another site. They run twice if that site has taken them over.
+    Start,
+    /// Change the settings for site recovery.
+    Set {
+        /// After an outage, start replicated virtual machines even if the other site does not respond within a minute.
+        #[arg(long, value_name = "on|off", value_parser = csv_types::input::switch, action = clap::ArgAction::Set)]
+        start_unanswered: bool,
+    },
+    /// Stop reporting to a site that is no longer used, and waiting for it after an outage. Delete its replicas too.
+    Forget {
+        /// The host, as `csvctl site status` shows it.
+        host: String,
     },
 }
 
@@ -53,7 +72,13 @@ pub(crate) struct MapArgs {
     /// An ISO image or a directory of the other site, and the one to use here; may be repeated.
     #[arg(long, value_name = "THERE=HERE", value_parser = key_value)]
     path: Vec<(String, String)>,
-    /// Remove the entry for this bridge or path; may be repeated.
+    /// A VLAN of the other site, and the one to use here; may be repeated.
+    #[arg(long, value_name = "THERE=HERE", value_parser = key_value)]
+    vlan: Vec<(String, String)>,
+    /// A subnet of the other site's cloud-init addresses, such as 10.0.0.0/24, and the one to use here; may be repeated.
+    #[arg(long, value_name = "THERE=HERE", value_parser = key_value)]
+    subnet: Vec<(String, String)>,
+    /// Remove the entry for this bridge, path, VLAN or subnet; may be repeated.
     #[arg(long, value_name = "THERE")]
     unset: Vec<String>,
 }
@@ -66,7 +91,7 @@ pub(crate) struct FailoverArgs {
     /// Use only the replicas on this volume.
     #[arg(long)]
     volume: Option<String>,
-    /// For one virtual machine: the replica to use [default: the newest].
+    /// For one virtual machine: the replica to use [default: the newest]. If the other site responds, add --force.
     #[arg(long, value_name = "NAME")]
     snapshot: Option<String>,
     /// Start copies named VM-test. The replication continues.
@@ -75,25 +100,57 @@ pub(crate) struct FailoverArgs {
     /// Connect the copies to this isolated bridge [default: they have no network cards].
     #[arg(long, value_name = "BRIDGE", requires = "test")]
     network: Option<String>,
-    /// Accept properties that can run programs on a node or reach other files, and libvirt definitions.
+    /// Of a replica from a file or pipe, accept libvirt definitions and properties that can run programs or reach other files.
     #[arg(long)]
     trust: bool,
-    /// Fail over although the other site still runs them. It stops them when it learns of the failover.
+    /// Use a replica although it is known to be older than the stop of its virtual machine.
+    #[arg(long, conflicts_with = "test")]
+    accept_loss: bool,
+    /// Use the replicas at once, without asking the other site or checking bridges. That site stops its copies when it learns of this.
     #[arg(long, conflicts_with = "test")]
     force: bool,
 }
 
-fn plan(api: &Api, volume: Option<&str>) -> Result<Vec<FailoverStep>> {
-    api.get(&format!("/v1/failover-plan{}", query(&[("volume", volume)])))
+fn plan(api: &Api, volume: Option<&str>) -> Result<()> {
+    let steps: Vec<FailoverStep> = api.get(&format!("/v1/failover-plan{}", query(&[("volume", volume)])))?;
+    api.show(&steps, || {
+        let head =
+            ["VM", "ACTION", "WRITES", "REPLICA AGE", "PRIORITY", "AFTER", "VOLUMES", "BRIDGES", "REPORTED"];
+        let refusals = steps
+            .iter()
+            .filter_map(|step| Some(format!("\n{} would be refused: {}", step.vm, step.refusal.as_ref()?)));
+        columns(head, steps.iter().cloned().map(row)) + &String::from_iter(refusals)
+    })
 }
 
-fn row(step: FailoverStep) -> [String; 8] {
+fn status(api: &Api) -> Result<()> {
+    let site: Site = api.get("/v1/site")?;
+    api.show(&site, || {
+        let peers = site.peers.iter().map(|peer| {
+            let role = either(peer.is_destination, "has replicas of VMs here", "replicates VMs here");
+            [peer.name.clone(), role.to_owned(), either(peer.responds, "yes", "no").to_owned()]
+        });
+        let vms = site.vms.iter().map(|vm| {
+            [vm.vm.clone(), word(vm.place), vm.site.clone().unwrap_or_default(), vm.advice.clone()].map(dash)
+        });
+        let setting = format!("start-unanswered: {}", either(site.start_unanswered, "on", "off"));
+        let parts = [
+            columns(["SITE", "ROLE", "RESPONDS"], peers),
+            columns(["VM", "PLACE", "OTHER SITE", "NEXT"], vms),
+            setting,
+        ];
+        parts.map(|part| part.trim_end().to_owned()).join("\n\n")
+    })
+}
+
+fn row(step: FailoverStep) -> [String; 9] {
     let action = match step.action {
         FailoverAction::Start => "start",
         FailoverAction::Create => "create, stopped",
         FailoverAction::Removed => "skip: removed",
         FailoverAction::NoReplica => "skip: no replica",
         FailoverAction::Present => "skip: is here",
+        FailoverAction::Refused => "refuse",
     };
     let age = |at: u64| {
         let age_s = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().saturating_sub(at / 1000);
@@ -102,6 +159,15 @@ fn row(step: FailoverStep) -> [String; 8] {
     [
         step.vm,
         action.to_owned(),
+        match step.action {
+            FailoverAction::Start | FailoverAction::Create => {
+                either(step.lossless, "all", "until replica").to_owned()
+            }
+            FailoverAction::Removed
+            | FailoverAction::NoReplica
+            | FailoverAction::Present
+            | FailoverAction::Refused => String::new(),
+        },
         step.replica_unix_ms.map(age).unwrap_or_default(),
         step.priority.map(|priority| priority.to_string()).unwrap_or_default(),
         step.start_after.join(", "),
@@ -112,77 +178,93 @@ fn row(step: FailoverStep) -> [String; 8] {
     .map(dash)
 }
 
-fn map(api: &Api, MapArgs { bridge, path, unset }: MapArgs) -> Result<()> {
-    let mut map: SiteMap = api.get("/v1/site-map")?;
-    let mut edit = SiteMapEdit::default();
+fn map(api: &Api, MapArgs { bridge, path, vlan, subnet, unset }: MapArgs) -> Result<()> {
+    let kinds = |map: SiteMap| {
+        [("bridge", map.bridges), ("path", map.paths), ("vlan", map.vlans), ("subnet", map.subnets)]
+    };
+    let (mut map, mut edits): (SiteMap, [BTreeMap<_, _>; 4]) = (api.get("/v1/site-map")?, Default::default());
     for name in unset {
-        let is_bridge = map.bridges.contains_key(&name);
-        let is_path = map.paths.keys().any(|there| Path::new(there) == Path::new(&name));
-        ensure!(is_bridge || is_path, "the map has no entry for {name:?}");
-        let entries = if is_bridge { &mut edit.bridges } else { &mut edit.paths };
-        entries.insert(name, None);
+        let kind = kinds(map.clone())
+            .iter()
+            .position(|(_, all)| all.keys().any(|there| Path::new(there) == Path::new(&name)));
+        edits[kind.with_context(|| format!("the map has no entry for {name:?}"))?].insert(name, None);
     }
-    edit.bridges.extend(bridge.into_iter().map(|(there, here)| (there, Some(here))));
-    edit.paths.extend(path.into_iter().map(|(there, here)| (there, Some(here))));
-    if edit != SiteMapEdit::default() {
-        api.order("PATCH", "/v1/site-map", &edit)?;
+    for (edit, new) in edits.iter_mut().zip([bridge, path, vlan, subnet]) {
+        edit.extend(new.into_iter().map(|(there, here)| (there, Some(here))));
+    }
+    if edits.iter().any(|edit| !edit.is_empty()) {
+        let [bridges, paths, vlans, subnets] = edits;
+        api.order("PATCH", "/v1/site-map", &SiteMapEdit { bridges, paths, vlans, subnets })?;
         map = api.get("/v1/site-map")?;
     }
-    let rows = [("bridge", &map.bridges), ("path", &map.paths)].into_iter().flat_map(|(kind, all)| {
-        all.iter().map(move |(from, to)| [kind.to_owned(), from.clone(), to.clone()])
-    });
-    api.show(&map, || crate::output::columns(["KIND", "THERE", "HERE"], rows))
+    let rows = kinds(map.clone())
+        .into_iter()
+        .flat_map(|(kind, all)| all.into_iter().map(move |(from, to)| [kind.to_owned(), from, to]));
+    api.show(&map, || columns(["KIND", "THERE", "HERE"], rows))
 }
 
 fn fail_over(
     api: &Api,
-    FailoverArgs { vms, volume, snapshot, test, network, trust, force }: FailoverArgs,
+    FailoverArgs { vms, volume, snapshot, test, network, trust, accept_loss, force }: FailoverArgs,
 ) -> Result<()> {
-    // The plan only words the results, and the failover reports the same errors.
-    let steps = if vms.is_empty() { plan(api, volume.as_deref()).unwrap_or_default() } else { Vec::new() };
-    let order = SiteFailover {
-        volume,
-        vms,
-        snapshot,
-        test: Some(test),
-        network,
-        trust: Some(trust),
-        force: Some(force),
-    };
-    report(api, api.attempt("POST", "/v1/site-failovers", &order)?, |vm| {
-        match steps.iter().find(|step| step.vm == vm).map(|step| step.action) {
-            _ if test => format!("{vm}-test is running"),
-            Some(FailoverAction::Create) => "created, and left stopped".to_owned(),
-            Some(_) | None => "running".to_owned(),
-        }
+    let [trust, accept_loss, force] = [trust, accept_loss, force].map(Some);
+    let order = SiteFailover { volume, vms, snapshot, test: Some(test), network, trust, accept_loss, force };
+    let change = api.attempt("POST", "/v1/site-failovers", &order)?;
+    // The list only words the results.
+    let all: Vec<Vm> = api.get("/v1/vms").unwrap_or_default();
+    report(api, change, |name| match all.iter().find(|vm| vm.name == name) {
+        _ if test => format!("{name}-test is running"),
+        Some(vm) if vm.state == "stopped" => "created, and left stopped".to_owned(),
+        Some(_) | None => "running".to_owned(),
     })
+}
+
+/// Makes a request that is not followed by a task, and prints one of two texts.
+fn order(
+    api: &Api,
+    (method, route): (&str, &str),
+    body: &impl serde::Serialize,
+    [done, needless]: [&str; 2],
+) -> Result<()> {
+    let changed = api.order(method, route, body)?.changed;
+    api.show(&serde_json::json!({ "changed": changed }), || either(changed, done, needless).to_owned())
 }
 
 pub(crate) fn run(command: SiteCommand, api: &Api) -> Result<()> {
     match command {
-        SiteCommand::Plan { volume } => {
-            let head = ["VM", "ACTION", "REPLICA AGE", "PRIORITY", "AFTER", "VOLUMES", "BRIDGES", "REPORTED"];
-            api.print(plan(api, volume.as_deref())?, head, row)
-        }
+        SiteCommand::Status => status(api),
+        SiteCommand::Plan { volume } => plan(api, volume.as_deref()),
         SiteCommand::Map(args) => map(api, args),
         SiteCommand::Failover(args) => fail_over(api, args),
         SiteCommand::RemoveTest => {
             report(api, api.attempt("DELETE", "/v1/site-tests", &())?, |_| "removed".to_owned())
         }
         SiteCommand::Failback { vms, to, trust } => {
-            let order = SiteFailback { to, vms, trust: Some(trust) };
-            report(api, api.attempt("POST", "/v1/site-failbacks", &order)?, |_| {
-                format!("returned to {}", order.to)
-            })
+            let change = api.attempt(
+                "POST",
+                "/v1/site-failbacks",
+                &SiteFailback { to: to.clone(), vms, trust: Some(trust) },
+            )?;
+            report(api, change, |_| format!("returned to {}", to.as_deref().unwrap_or("its first site")))
         }
         SiteCommand::Reclaim { vms } => {
-            let changed = api.order("POST", "/v1/site-reclaims", &SiteReclaim { vms })?.changed;
-            let text = if changed {
-                "They can start here again. The other site turns its copies off as soon as it learns of this; remove them there."
-            } else {
-                "None of them has failed over."
-            };
-            api.show(&serde_json::json!({ "changed": changed }), || text.to_owned())
+            let texts = [
+                "They can start here again. Remove the copies at the other site.",
+                "None of them has failed over.",
+            ];
+            order(api, ("POST", "/v1/site-reclaims"), &SiteReclaim { vms }, texts)
+        }
+        SiteCommand::Start => {
+            let texts = ["The VMs that are set to run are starting.", "No VM is waiting for another site."];
+            order(api, ("POST", "/v1/site-starts"), &(), texts)
+        }
+        SiteCommand::Set { start_unanswered } => api
+            .order("PATCH", "/v1/site", &SiteSettings { start_unanswered: Some(start_unanswered) })
+            .map(drop),
+        SiteCommand::Forget { host } => {
+            let is_known = api.order("DELETE", &path("site-peers", &host, ""), &())?.changed;
+            ensure!(is_known, "this cluster does not report to {host:?}; see `csvctl site status`");
+            Ok(())
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The commands that make groups, resources and VMs match what is wanted.
 
+use crate::sites::order::Unmet;
 use crate::sites::records::{TestVm, VmRecord};
 use crate::{Result, convert, names, refusal};
 use csv_api_client::model::ProblemKind;
@@ -175,6 +176,7 @@ pub fn removal(db: &ClusterDb, machine: &db::Resource) -> Result<Vec<Command>> {
     let mut commands = vec![Command::ResourceRemove { name: name.clone() }];
     commands.extend(is_alone.then(|| Command::GroupRemove { name: machine.group.clone() }));
     commands.extend(TestVm::of(db, db.vm_id(machine)).map(|_| TestVm::removed(db.vm_id(machine))));
+    commands.extend(Unmet::of(db, db.vm_id(machine)).map(|_| Unmet::removed(db.vm_id(machine))));
     let owner = named_group(db, &machine.group)?.owner.filter(|_| is_alone || is_active(db, machine));
     rehearse(db, &commands).map_err(|problem| match owner {
         Some(owner) => {

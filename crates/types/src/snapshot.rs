@@ -141,7 +141,7 @@ pub struct VmPart {
     pub volume: String,
     /// The directory that its paths are relative to, as [`VmLabel::files`] spells it.
     pub root: String,
-    /// It was taken to return the VM to its first site.
+    /// It was taken to move the VM to another site, in either direction.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_failback: bool,
     /// The parts were taken one after the other while the VM ran, so they only serve as bases.

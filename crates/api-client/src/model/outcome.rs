@@ -129,6 +129,8 @@ impl Problem {
 
 /// The body of a request has no more bytes.
 pub const BODY_BYTES_MAX: usize = 128 << 10;
+/// For the lists of VMs and snapshots that two sites exchange.
+pub const SITE_BODY_BYTES_MAX: usize = 16 << 20;
 
 impl std::fmt::Display for Problem {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

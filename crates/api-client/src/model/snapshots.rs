@@ -67,6 +67,29 @@ pub struct SnapshotVm {
     pub trusted: bool,
 }
 
+/// Announces that a snapshot is about to be replicated.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewTransfer {
+    /// The destination, if that is another cluster. The snapshot's VM is reported to it from now on.
+    pub host: Option<String>,
+    /// What `csvctl --json snapshot receive --status` has printed there.
+    #[schema(value_type = Object)]
+    pub status: serde_json::Value,
+}
+
+/// How a replication begins.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct TransferStart {
+    /// Its base and position, as `csvctl snapshot send --resume` takes them.
+    pub token: String,
+    /// The files that are built from files of the base with other paths.
+    pub sources: BTreeMap<String, String>,
+    /// If there are such files, the changes since the base.
+    pub changes: Option<Vec<FileDiff>>,
+    pub notes: Vec<String>,
+}
+
 /// A snapshot, or its part on one volume.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Snapshot {

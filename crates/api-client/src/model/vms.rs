@@ -47,6 +47,9 @@ pub struct Vm {
     /// It cannot start, and its disks cannot be written.
     #[serde(default)]
     pub template: bool,
+    /// The other site that has it. It cannot be started or edited here.
+    #[serde(default)]
+    pub away_at: Option<String>,
 }
 
 /// A property whose configured value differs from the one that the guest runs with. Null means not set.
@@ -187,4 +190,7 @@ pub struct BatchOutcome {
     pub vm: String,
     /// Null if the action has succeeded.
     pub error: Option<String>,
+    /// What needs attention although it has succeeded, such as writes that were lost or held.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }

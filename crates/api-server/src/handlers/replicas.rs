@@ -5,16 +5,18 @@ use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{
-    Change, Problem, ReceivedSnapshot, ReplicaVerification, Retention, Role, SnapshotOffer,
+    Change, NewTransfer, Problem, ReceivedSnapshot, ReplicaVerification, Retention, Role, SnapshotOffer,
+    TransferStart,
 };
 use csv_file_helper::replication::Destination;
 use csv_tasks::runner::Job;
-use csv_tasks::sites::give_back;
+use csv_tasks::sites::{give, guards, passes, reporter};
+use csv_tasks::snapshots::diff::Diff;
 use csv_tasks::snapshots::replica_set::{ReplicaSet, set_of};
-use csv_tasks::snapshots::replicas;
 use csv_tasks::snapshots::schedule::Plan;
-use csv_tasks::snapshots::sets::{self, Part};
+use csv_tasks::snapshots::sets::{self, Inventory, Part};
 use csv_tasks::snapshots::store::{Store, retrying};
+use csv_tasks::snapshots::{replicas, transfer};
 use csv_tasks::volumes;
 use csv_types::snapshot::Request;
 
@@ -81,15 +83,44 @@ pub(crate) fn adopt(
         let own = ReplicaSet {
             parts: parts.iter().filter(|other| set_of(other.label()) == set_of(&label)).cloned().collect(),
         };
-        let settled =
-            label.vm.iter().filter(|_| own.is_complete()).try_for_each(|vm| give_back::settle(task, vm));
-        task.note(
-            settled
-                .err()
-                .map(|problem| format!("the snapshots of its failback were not deleted: {}", problem.detail)),
-        );
+        let settled = if own.is_complete() { passes::settle(task, &label) } else { Ok(()) };
+        task.note(settled.err().map(|problem| {
+            format!("the snapshots of its last move between the sites were not deleted: {}", problem.detail)
+        }));
         prune(task, &replicas::expired(&*node.fresh_db()?, parts, &label, &rules, node.view()?.now_unix_ms)?)
     })
+}
+
+pub(crate) fn begin_transfer(
+    call: &Call,
+    NewTransfer { host, status }: NewTransfer,
+) -> Result<TransferStart> {
+    let (node, part) = (call.node(), snapshots::one_part(call)?);
+    let status = serde_json::from_value(status)
+        .map_err(|error| Problem::invalid(format!("the status is invalid: {error}")))?;
+    let mut notes = Vec::new();
+    if let Some((host, vm)) = host.zip(part.label().vm.as_ref().and_then(|vm| vm.id)) {
+        let host = give::Destination::parse(&format!("[{host}]"))?.host;
+        // A failover there must not find the replica before the report.
+        if guards::add(node, &host, vm)? {
+            notes.extend(reporter::report_now(node, &host, &*node.fresh_db()?).err().map(|problem| {
+                format!(
+                    "warning: the states of the VMs were not sent to {host}, and will be retried: {}",
+                    problem.detail
+                )
+            }));
+        }
+    }
+    let bases = Inventory::read(node, &*node.db()?, Some(&part.volume), "", false).parts;
+    let (token, base, sources) = transfer::start(node, (&part, &bases), &status)?;
+    let diff = Diff {
+        store: Store { node, volume: &part.volume },
+        old: base.map(Part::key),
+        new: part.key(),
+        sources,
+    };
+    let changes = (!diff.sources.is_empty()).then(|| diff.whole()).transpose()?;
+    Ok(TransferStart { token: token.to_string(), sources: diff.sources, changes, notes })
 }
 
 pub(crate) fn verify(call: &Call, ReplicaVerification { to, mibps }: ReplicaVerification) -> Result<Change> {

@@ -78,6 +78,9 @@ fn check_vm(call: &Call, db: &ClusterDb, after: &ClusterDb) -> Result<Vec<String
         Vec::from_iter(disks.chain(of.properties.get("definition").cloned()))
     };
     let old = db.resources.get(call.name());
+    // Its return would undo the edit.
+    old.filter(|old| old.properties != new.properties)
+        .map_or(Ok(()), |old| csv_tasks::sites::custody::check_held(db, old))?;
     let kept = old.map(files).unwrap_or_default();
     let added = Vec::from_iter(files(new).into_iter().filter(|file| !kept.contains(file)));
     check_template(call, old, new, files(new) == kept)?;

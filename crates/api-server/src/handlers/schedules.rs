@@ -8,7 +8,9 @@ use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL, OWNERS_LEVEL, Refused};
 use csv_file_helper::replication::Destination;
 use csv_tasks::kinds::back_up_vm::check_full_every;
 use csv_tasks::paths::by_volume;
-use csv_tasks::snapshots::schedule::{Definition, IN_USE_KEY, Plan, keys};
+use csv_tasks::runner::Job;
+use csv_tasks::sites::custody;
+use csv_tasks::snapshots::schedule::{Definition, IN_USE_KEY, Plan, keys, run_key};
 use csv_tasks::snapshots::sets::Inventory;
 use csv_tasks::snapshots::{replicas, vm};
 use csv_tasks::{backups, retention, volumes};
@@ -276,10 +278,51 @@ fn save(call: &Call, db: &ClusterDb, mut spec: ScheduleSpec, keeps_source: bool)
     Ok(node.replace(db, &keys(name)[0], &definition)?.into())
 }
 
+/// Begins an interval now, and follows its work.
+pub(crate) fn run(call: &Call) -> Result<Change> {
+    let name = call.name().to_owned();
+    let find = move |db: &ClusterDb| {
+        Plan::named(db, &name).ok_or_else(|| Problem::not_found(format!("there is no schedule {name:?}")))
+    };
+    // Snapshots are named after the second in which their interval begins.
+    let (plan, run_unix_ms) =
+        (find(&*call.fresh_db()?)?, (call.node().view()?.now_unix_ms + 1).next_multiple_of(1000));
+    call.node().store(&run_key(&plan.name), &run_unix_ms)?;
+    let job = Job { title: format!("Run schedule {}", plan.name), can_cancel: true, ..Job::default() };
+    call.watch(job, move |_, task| {
+        loop {
+            let db = task.node().db()?;
+            let outcome = |member: &Plan| {
+                let outcome =
+                    custody::suspension(&db, member).map(Err).or_else(|| member.outcome_of_run(run_unix_ms));
+                outcome.map(|outcome| outcome.map_err(|why| member.about(&why)))
+            };
+            let all = Vec::from_iter(find(&db)?.members(&db, None).iter().map(outcome));
+            let (done, count) = (all.iter().flatten().count(), all.len());
+            if done == count {
+                let failed = Vec::from_iter(all.into_iter().flatten().filter_map(std::result::Result::err));
+                let detail = format!("{} of {count} have failed:\n{}", failed.len(), failed.join("\n"));
+                let failure = Problem::new(
+                    ProblemKind::Conflict,
+                    detail,
+                    "Fix the causes; the schedule retries by itself.",
+                );
+                return if failed.is_empty() { Ok(()) } else { Err(failure) };
+            }
+            task.show(format!("{done} of {count} done"), u8::try_from(done * 100 / count).ok());
+            task.node().check_wanted()?;
+            std::thread::sleep(csv_tasks::LOOK_EVERY);
+        }
+    })
+}
+
 /// Its snapshots are kept.
 pub(crate) fn remove(call: &Call) -> Result<Change> {
     let db = call.fresh_db()?;
-    let stored = keys(call.name()).into_iter().filter(|key| db.properties.contains_key(key));
+    let stored = keys(call.name())
+        .into_iter()
+        .chain([run_key(call.name())])
+        .filter(|key| db.properties.contains_key(key));
     let commands = stored
         .map(|key| Command::Property { key, value: None })
         .chain(replicas::forget_differences(&db, call.name()));

@@ -7,6 +7,7 @@ use csv_api_client::model::{Change, DespiteGuests, FileHolder, Problem, Shutdown
 use csv_cluster::db::{ClusterDb, Command, EventKind, GroupState, Level, Node, STOPS_LEVEL, StopStage};
 use csv_cluster::stop;
 use csv_tasks::running_guests;
+use csv_tasks::sites::guards;
 
 const WARNINGS_MAX: usize = 50;
 
@@ -36,7 +37,16 @@ pub(crate) fn begin(call: &Call) -> Result<Change> {
             is_unmanaged,
         )?;
     }
-    Ok(call.node().order(Command::ClusterShutdown { reason: call.reason() })?.into())
+    // No time may be left for a report afterwards.
+    let (command, mut after) = (Command::ClusterShutdown { reason: call.reason() }, ClusterDb::clone(&db));
+    after.apply(&command.clone().by(csv_types::NodeId(0), 0)).map_err(crate::refusal)?;
+    let warnings = super::sites::announce(
+        call,
+        &after,
+        &guards::hosts(&db),
+        "a failover there would not warn that the replicas are outdated",
+    );
+    Ok(Change::from(call.node().order(command)?).with_notes(warnings))
 }
 
 pub(crate) fn get(call: &Call) -> Result<Shutdown> {

@@ -176,7 +176,12 @@ fn compare<T>(call: &Call, read: impl FnOnce(Diff<'_>) -> Outcome<T>) -> Result<
         .from
         .map(|name| inventory(call, Some(&new.volume), &name, false)?.find(&name));
     let old = old.transpose()?.map(|parts| parts[0].key());
-    Ok(read(Diff { store: Store { node: call.node(), volume: &new.volume }, old, new: new.key() })?)
+    Ok(read(Diff {
+        store: Store { node: call.node(), volume: &new.volume },
+        old,
+        new: new.key(),
+        sources: Default::default(),
+    })?)
 }
 
 pub(crate) fn clone(call: &Call, NewClone { source, target }: NewClone) -> Result<Change> {

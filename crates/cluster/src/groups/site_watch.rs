@@ -12,7 +12,8 @@ use uuid::Uuid;
 pub const GUARD_KEY: &str = "site-guard.";
 pub const WATCH_KEY: &str = "site-watch.";
 pub const RENEW_EVERY_MS: u64 = 15_000;
-/// How long a cluster that has returned waits for a response.
+/// Exists if a cluster that has returned waits only for [`ANSWER_LIMIT_MS`].
+pub const START_UNANSWERED_KEY: &str = "site-start-unanswered";
 pub const ANSWER_LIMIT_MS: u64 = 60_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,11 +21,14 @@ pub struct Watch {
     pub host: String,
     /// When it was renewed.
     pub unix_ms: u64,
-    /// The cluster has returned, and that site has not responded since.
+    /// The cluster has returned, and has tried in vain to reach that site since.
     pub is_unanswered: bool,
-    /// Set while the cluster operates without responses from that site: the time of the last one.
+    /// The VMs that have replicas there wait for its response.
     #[serde(default)]
-    pub silent_since_unix_ms: Option<u64>,
+    pub is_holding: bool,
+    /// The last report to it has failed.
+    #[serde(default)]
+    pub has_failed: bool,
 }
 
 #[must_use]
@@ -41,6 +45,26 @@ impl Watch {
     #[must_use]
     pub fn of(db: &ClusterDb, host: &str) -> Option<Watch> {
         serde_json::from_str(db.properties.get(&watch_key(db, host))?).ok()
+    }
+
+    /// As `is_holding`, also before the leader has looked at it.
+    #[must_use]
+    pub fn holds(&self, db: &ClusterDb, view: &GroupView) -> bool {
+        self.is_holding || has_just_returned(view) && !self.is_current(db, view)
+    }
+
+    /// What the leader stores for a watch that no response has renewed, if anything.
+    #[must_use]
+    pub fn renewed(&self, db: &ClusterDb, view: &GroupView, has_failed: bool) -> Option<Watch> {
+        let has_lapsed = !self.is_current(db, view);
+        let waits = self.holds(db, view) && self.unix_ms > 0;
+        let is_holding =
+            waits && (has_just_returned(view) || !db.properties.contains_key(START_UNANSWERED_KEY));
+        let is_unanswered = self.is_unanswered || waits && (has_failed || !is_holding);
+        let new = Watch { is_holding, is_unanswered, has_failed, ..self.clone() };
+        let is_due =
+            has_lapsed || view.now_unix_ms.abs_diff(self.unix_ms) > RENEW_EVERY_MS + RENEW_EVERY_MS / 5;
+        (is_due || new != *self).then_some(Watch { unix_ms: view.now_unix_ms, ..new })
     }
 
     /// False after a start of all nodes, however quick, and after a loss of quorum.
@@ -61,23 +85,29 @@ impl Watch {
     }
 }
 
-#[must_use]
-pub fn has_just_returned(view: &GroupView) -> bool {
+fn has_just_returned(view: &GroupView) -> bool {
     view.quorum_age_ms.is_some_and(|age_ms| age_ms < ANSWER_LIMIT_MS)
+}
+
+/// The hosts that have replicas of the VM.
+#[must_use]
+pub fn guards(db: &ClusterDb, vm: Uuid) -> Vec<String> {
+    db.properties.get(&guard_key(vm)).and_then(|hosts| serde_json::from_str(hosts).ok()).unwrap_or_default()
+}
+
+/// The host that the VM must wait for.
+#[must_use]
+pub fn awaited(db: &ClusterDb, view: &GroupView, vm: &Resource) -> Option<String> {
+    guards(db, vm.is_machine().then(|| db.vm_id(vm))?)
+        .into_iter()
+        .find(|host| Watch::of(db, host).unwrap_or_default().holds(db, view))
 }
 
 /// Why the VM must wait.
 #[must_use]
 pub fn wait_reason(db: &ClusterDb, view: &GroupView, vm: &Resource) -> Option<String> {
-    let guard = (has_just_returned(view) && vm.is_machine())
-        .then(|| db.properties.get(&guard_key(db.vm_id(vm))))??;
-    let hosts: Vec<String> = serde_json::from_str(guard).ok()?;
-    let host =
-        hosts.iter().find(|host| Watch::of(db, host).is_none_or(|watch| !watch.is_current(db, view)))?;
-    Some(format!(
-        "it waits up to {} s for {host} to confirm that it has not failed over",
-        ANSWER_LIMIT_MS / 1000
-    ))
+    let host = awaited(db, view, vm)?;
+    Some(format!("it waits for {host} to confirm that it has not failed over, or for `csvctl site start`"))
 }
 
 #[cfg(test)]
@@ -87,37 +117,61 @@ mod tests {
     use crate::failover::NodeReport;
     use csv_types::NodeId;
 
-    #[test]
-    fn only_a_cluster_that_was_down_waits_and_only_for_a_minute() {
-        let mut db = Bed::nodes(1).db;
+    /// Whether a VM waits before and after the leader has looked at its watch, and the watch then.
+    fn look(db: &mut ClusterDb, now_unix_ms: u64, quorum_age_ms: u64) -> (bool, bool, Watch) {
         let vm = Resource {
             kind: csv_types::groups::MACHINE.into(),
             id: Some(Uuid::from_u128(1)),
             ..Resource::default()
         };
         let report = NodeReport { incarnation: db.nodes[&NodeId(1)].incarnation, ..NodeReport::default() };
-        let up = db.nodes[&NodeId(1)].since_unix_ms;
-        let mut waits = |is_replicated: bool, renewed, now_unix_ms, quorum_age_ms| {
-            let watch = Watch { unix_ms: renewed, ..Watch::default() };
-            db.properties = [(watch_key(&db, "b"), serde_json::json!(watch).to_string())].into();
-            db.properties
-                .extend(is_replicated.then(|| (guard_key(Uuid::from_u128(1)), r#"["b"]"#.to_owned())));
-            let view = GroupView {
-                now_unix_ms,
-                wall_unix_ms: 0,
-                utc_offset_min: 0,
-                me: NodeId(1),
-                reports: [(NodeId(1), report.clone())].into(),
-                quorum_age_ms: Some(quorum_age_ms),
-                alone_ms: None,
-                led_ms: None,
-            };
-            wait_reason(&db, &view, &vm).is_some()
+        let view = GroupView {
+            now_unix_ms,
+            wall_unix_ms: 0,
+            utc_offset_min: 0,
+            me: NodeId(1),
+            reports: [(NodeId(1), report)].into(),
+            quorum_age_ms: Some(quorum_age_ms),
+            alone_ms: None,
+            led_ms: None,
         };
-        assert!(waits(true, up - 1, up + 1, 1), "all nodes were restarted");
-        assert!(waits(true, up, up + 30_000, 1), "it had no quorum");
-        assert!(!waits(true, up, up + 29_999, 1), "a node has failed");
-        assert!(waits(true, up - 1, up + 59_999, 59_999) && !waits(true, up - 1, up + 60_000, 60_000));
-        assert!(!waits(false, up - 1, up + 1, 1));
+        let (before, old) = (wait_reason(db, &view, &vm).is_some(), Watch::of(db, "b").unwrap());
+        let new = old.renewed(db, &view, true).unwrap_or(old);
+        db.properties.insert(watch_key(db, "b"), serde_json::json!(new).to_string());
+        (before, wait_reason(db, &view, &vm).is_some(), new)
+    }
+
+    /// A cluster whose node came up at 1,000,000.
+    fn replicating(renewed_unix_ms: u64) -> ClusterDb {
+        let mut db = Bed::nodes(1).db;
+        db.nodes.values_mut().for_each(|node| node.since_unix_ms = 1_000_000);
+        let level_11 = format!(
+            r#"{{"host":"b","unix_ms":{renewed_unix_ms},"is_unanswered":false,"silent_since_unix_ms":1}}"#
+        );
+        db.properties =
+            [(watch_key(&db, "b"), level_11), (guard_key(Uuid::from_u128(1)), r#"["b"]"#.to_owned())].into();
+        db
+    }
+
+    #[test]
+    fn only_a_cluster_that_was_down_waits() {
+        let waits = |renewed, now_unix_ms| {
+            let (before, after, watch) = look(&mut replicating(renewed), now_unix_ms, 1);
+            assert_eq!([after, watch.is_unanswered], [before; 2]);
+            before
+        };
+        assert!(waits(999_999, 1_000_001), "all nodes were restarted");
+        assert!(waits(1_000_000, 1_030_000), "it had no quorum");
+        assert!(!waits(1_000_000, 1_029_999), "a node has failed");
+    }
+
+    #[test]
+    fn it_waits_without_a_limit_unless_it_is_set_to_start() {
+        let mut db = replicating(999_999);
+        assert!([1, 59_999, 60_000, 9_000_000].into_iter().all(|age| look(&mut db, 1_000_000 + age, age).1));
+        let mut db = replicating(999_999);
+        db.properties.insert(START_UNANSWERED_KEY.to_owned(), "true".to_owned());
+        assert_eq!([1, 59_999, 60_000].map(|age| look(&mut db, 1_000_000 + age, age).1), [true, true, false]);
+        assert!(Watch::of(&db, "b").unwrap().is_unanswered);
     }
 }

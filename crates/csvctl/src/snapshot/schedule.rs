@@ -33,6 +33,11 @@ pub(crate) enum ScheduleCommand {
     List,
     /// Create a schedule, which takes its first snapshot immediately, or change the settings that you name.
     Set(Box<SetArgs>),
+    /// Take a schedule's snapshots now, and wait for their replicas and backups.
+    Run {
+        /// Name of the schedule.
+        name: String,
+    },
     /// Remove a schedule. Its snapshots are kept.
     #[command(visible_alias = "delete")]
     Remove {
@@ -181,6 +186,7 @@ pub(super) fn run(command: ScheduleCommand, api: &Api) -> Result<()> {
             api.print(api.get(&format!("/v1/{COLLECTION}"))?, head, row)
         }
         ScheduleCommand::Set(args) => set(api, *args),
+        ScheduleCommand::Run { name } => api.order("POST", &path(COLLECTION, &name, "/runs"), &()).map(drop),
         ScheduleCommand::Remove { name } => {
             let is_removed = api.order("DELETE", &path(COLLECTION, &name, ""), &())?.changed;
             ensure!(is_removed, "there is no schedule {name:?}; see `csvctl snapshot schedule list`");

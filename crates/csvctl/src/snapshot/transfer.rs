@@ -7,7 +7,9 @@ use crate::backup::KeepArgs;
 use crate::output;
 use crate::target::Target;
 use anyhow::{Context as _, Result, bail, ensure};
-use csv_api_client::model::{ReceivedSnapshot, Snapshot, SnapshotOffer, SnapshotOrigin, Snapshots};
+use csv_api_client::model::{
+    NewTransfer, ReceivedSnapshot, Snapshot, SnapshotOffer, SnapshotOrigin, Snapshots, TransferStart,
+};
 use csv_file_helper::replication::{Destination, Inbox, Link, Receiver, Status, Token, Transfer, id_of};
 use csv_types::mount_point;
 use csv_types::snapshot::Owner;
@@ -137,7 +139,25 @@ impl Source {
             &snapshot.origin.name,
             Some(&snapshot.volume),
         )?;
-        Ok(Transfer { snapshot: snapshot.clone(), token, diff })
+        Ok(Transfer { snapshot: snapshot.clone(), token, diff, sources: Default::default() })
+    }
+
+    /// The cluster chooses the base, and learns which site gets a VM.
+    fn transfer_to(&self, to: &Destination, status: &Status) -> Result<Transfer> {
+        let Snapshot { origin, volume, .. } = &self.snapshot;
+        let route = path(
+            "snapshots",
+            &origin.name,
+            &format!("/transfers{}", super::query(&[("volume", Some(volume))])),
+        );
+        let request = NewTransfer { host: to.host.clone(), status: json!(status) };
+        let TransferStart { token, sources, changes, notes } = self.api.call("POST", &route, &request)?;
+        crate::api::print_notes(&notes);
+        let token = token.parse().map_err(anyhow::Error::msg)?;
+        changes.map_or_else(
+            || self.transfer(token),
+            |diff| Ok(Transfer { snapshot: self.snapshot.clone(), token, diff, sources }),
+        )
     }
 
     /// The snapshots were read by their names, so they must still be the same ones.
@@ -256,7 +276,12 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
             .iter()
             .filter_map(|token| Some((token.snapshot, inbox.fingerprint(token.snapshot)?)))
             .collect();
-        let status = Status { snapshots: snapshots.iter().map(id_of).collect(), tokens, fingerprints };
+        let status = Status {
+            snapshots: snapshots.iter().map(id_of).collect(),
+            tokens,
+            fingerprints,
+            takes_sources: true,
+        };
         return api.show(&status, || Vec::from_iter(status.tokens.iter().map(Token::to_string)).join("\n"));
     }
     let input: Box<dyn Read> = match &args.input {
@@ -319,11 +344,9 @@ pub(super) fn replicate(
     let is_missing = !status.has(&source.snapshot);
     let is_sent = is_missing && (!resume_only || status.has_begun(&source.snapshot));
     if is_sent {
-        let (token, _) = status.start(&source.snapshot, &source.neighbours);
-        let meter = |pipe, bytes| Metered::new(pipe, "Sent", bytes);
-        link.push((source.transfer(token)?, &status), keep.retention().as_ref(), meter, || {
-            source.confirm(token)
-        })?;
+        let transfer = source.transfer_to(to, &status)?;
+        let (token, meter) = (transfer.token, |pipe, bytes| Metered::new(pipe, "Sent", bytes));
+        link.push((transfer, &status), keep.retention().as_ref(), meter, || source.confirm(token))?;
     }
     let text = match (is_sent, is_missing) {
         (true, _) => "was replicated",

@@ -49,12 +49,16 @@ pub(super) fn run(
     report(api, api.attempt("POST", "/v1/vm-batches", &batch)?, |_| "done".to_owned())
 }
 
-/// Prints the outcome for each VM of a task. `success` words that for a VM.
+/// Prints the outcome for each VM of a task, failures and warnings first. `success` words that for a VM.
 pub(crate) fn report(api: &Api, change: Change, success: impl Fn(&str) -> String) -> Result<()> {
-    let outcomes: Vec<BatchOutcome> = serde_json::from_value(change.result()).unwrap_or_default();
+    let mut outcomes: Vec<BatchOutcome> = serde_json::from_value(change.result()).unwrap_or_default();
+    if !api.json {
+        outcomes.sort_by_key(|of| (of.error.is_none(), of.warning.is_none()));
+    }
     if !outcomes.is_empty() || change.task.as_ref().is_none_or(|task| task.problem.is_none()) {
-        api.print(outcomes, ["VM", "RESULT"], |of| {
-            [of.vm.clone(), of.error.unwrap_or_else(|| success(&of.vm))]
+        api.print(outcomes, ["VM", "RESULT"], |BatchOutcome { vm, error, warning }| {
+            let result = error.unwrap_or_else(|| success(&vm));
+            [vm, warning.map_or(result.clone(), |warning| format!("{result}; warning: {warning}"))]
         })?;
     }
     change.check().map(drop)

@@ -10,7 +10,7 @@ use csv_types::mount_point;
 use csv_vm::attributes::Attributes;
 use csv_vm::chain::{self, Chains};
 use csv_vm::files::{Location, Locator};
-use csv_vm::references::{Network, References};
+use csv_vm::references::{Bridges, Network, References, retagged};
 use csv_vm::vm_copy::{self, Renames};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -61,7 +61,14 @@ pub enum VmFilesJob {
     /// `bool`: whether its backing file is qcow2. Makes a qcow2 image from outside the cluster name exactly this backing file, or none.
     Relink { image: PathBuf, backing: Option<PathBuf> },
     /// `()`. As `Definition`, for a file that is not published yet.
-    Redefine { file: PathBuf, name: String, renames: Renames, is_clone: bool, network: Network },
+    Redefine {
+        file: PathBuf,
+        name: String,
+        renames: Renames,
+        is_clone: bool,
+        network: Network,
+        vlans: Bridges,
+    },
     /// `Vec<OwnFile>`: the writable disks, the firmware's and the TPM's state, the saved state and the definition.
     /// `more` are further files, unless they are gone.
     Own { vm: Resource, more: Vec<PathBuf>, mark: Uuid, volumes: BTreeMap<String, bool> },
@@ -78,10 +85,10 @@ pub struct VmFiles {
     pub unavailable: Vec<PathBuf>,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct OwnFile {
     pub path: PathBuf,
-    inode: u64,
+    pub inode: u64,
 }
 
 fn unreadable(path: &Path) -> Problem {
@@ -139,9 +146,14 @@ pub(super) fn run(mount_dir: &Path, job: VmFilesJob) -> Result<Value> {
             let failed = |error| Problem::conflict(format!("cannot use {}: {error:#}", image.display()));
             json!(vm_restore::relink(&image, backing.as_deref()).map_err(failed)?)
         }
-        VmFilesJob::Redefine { file, name, renames, is_clone, network } => {
-            json!(copy::rewrite(&file, |text| redefined(text, Some(&name), &renames, is_clone)
-                .map(|copy| network.applied(&copy, text)))?)
+        VmFilesJob::Redefine { file, name, renames, is_clone, network, vlans } => {
+            json!(copy::rewrite(&file, |text| redefined(
+                &retagged(text, &vlans),
+                Some(&name),
+                &renames,
+                is_clone
+            )
+            .map(|copy| network.applied(&copy, text)))?)
         }
         VmFilesJob::Own { vm, more, mark, volumes } => {
             json!(own(&Locator::new(mount_dir, &volumes, &|_| {}), mount_dir, &vm, more, mark)?)

@@ -18,7 +18,7 @@ const REPORTED_MAX: usize = 100;
 const COMPLAINT_BYTES_MAX: u64 = 2000;
 
 /// The JSON of `csvctl snapshot receive --status`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Status {
     /// The IDs of the snapshots that the volume has.
     pub snapshots: BTreeSet<Uuid>,
@@ -26,6 +26,9 @@ pub struct Status {
     /// Of the unfinished transfers, by the ID of their snapshot.
     #[serde(default)]
     pub fingerprints: BTreeMap<Uuid, String>,
+    /// It understands [`super::Sources`]. Earlier releases do not.
+    #[serde(default)]
+    pub takes_sources: bool,
 }
 
 impl Status {
@@ -201,11 +204,11 @@ pub enum LinkJob {
     /// [`Status`].
     Status(Link),
     /// `()`.
-    Push { link: Link, transfer: Transfer, status: Status, keep: Option<Retention> },
+    Push { link: Link, transfer: Box<Transfer>, status: Status, keep: Option<Retention> },
     /// The reply of the API that `ssh HOST csvctl` reaches.
     Post { host: String, path: String, body: Value },
     /// [`Comparison`].
-    Compare { link: Link, snapshot: Snapshot, mibps: Option<u32> },
+    Compare { link: Link, snapshot: Box<Snapshot>, mibps: Option<u32> },
 }
 
 /// Prints each new percentage. That fails when csvd is gone, which ends the transfer.
@@ -237,7 +240,7 @@ impl LinkJob {
             LinkJob::Status(link) => link.status().map(|status| json!(status)),
             LinkJob::Push { link, transfer, status, keep } => {
                 let meter = |pipe, expected_bytes| Reporting { pipe, expected_bytes, bytes: 0 };
-                link.push((transfer, &status), keep.as_ref(), meter, || Ok(())).map(|()| Value::Null)
+                link.push((*transfer, &status), keep.as_ref(), meter, || Ok(())).map(|()| Value::Null)
             }
             LinkJob::Post { host, path, body } => post(&host, &path, &body),
             LinkJob::Compare { link, snapshot, mibps } => {

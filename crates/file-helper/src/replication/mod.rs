@@ -31,7 +31,12 @@ struct Description {
     /// See [`Outgoing::fingerprint`]. Earlier releases send none.
     #[serde(default)]
     fingerprint: String,
+    #[serde(default, skip_serializing_if = "Sources::is_empty")]
+    sources: Sources,
 }
+
+/// For files that the base of a stream lacks, the paths of those files there that they are built from.
+pub type Sources = std::collections::BTreeMap<String, String>;
 
 /// Where an interrupted transfer can continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

@@ -11,7 +11,7 @@
 //! administrator's consent.
 
 use super::pending::Pending;
-use super::{Description, Token};
+use super::{Description, Sources, Token};
 use anyhow::{Context as _, Result, bail, ensure};
 use csv_api_client::model::SnapshotOrigin;
 use csv_ondisk::stream::{Content, Decoder, Entry, Frame, HEAD_BYTES, PREAMBLE, Position, check_preamble};
@@ -115,6 +115,7 @@ pub struct Receiver<R> {
     frames: Frames<R>,
     pub origin: SnapshotOrigin,
     fingerprint: String,
+    sources: Sources,
     /// Where this stream starts.
     pub token: Token,
     /// Set-user-ID programs and privileged attributes are accepted.
@@ -159,7 +160,7 @@ impl<R: Read> Receiver<R> {
         let (Frame::Begin { base, resume, origin }, _) = frames.next()? else {
             bail!("the stream has no first frame")
         };
-        let Description { origin, fingerprint } =
+        let Description { origin, fingerprint, sources } =
             serde_json::from_slice(origin).context("the stream's description is invalid")?;
         csv_types::snapshot::check_name(&origin.name).map_err(anyhow::Error::msg)?;
         let snapshot = origin.id.parse().context("the stream's snapshot ID is invalid")?;
@@ -167,6 +168,7 @@ impl<R: Read> Receiver<R> {
             frames,
             origin,
             fingerprint,
+            sources,
             token: Token { snapshot, base, position: resume },
             is_trusted: false,
         })
@@ -199,7 +201,7 @@ impl<R: Read> Receiver<R> {
                     return Ok(false);
                 }
                 if !is_built {
-                    stage.build(base, &self.fingerprint)?;
+                    stage.build(base, &self.sources, &self.fingerprint)?;
                     is_built = true;
                 }
                 if let Frame::Data(_, data) = frame {
@@ -280,7 +282,7 @@ impl Stage {
     }
 
     /// Creates all entries, unless this stream continues an earlier one with exactly the same entries.
-    fn build(&mut self, base: Option<&Path>, fingerprint: &str) -> Result<()> {
+    fn build(&mut self, base: Option<&Path>, sources: &Sources, fingerprint: &str) -> Result<()> {
         let mut listed = Vec::new();
         for (entry, _) in &self.entries {
             let start = listed.len();
@@ -310,14 +312,16 @@ impl Stage {
         }
         let base = base.map(File::open).transpose()?;
         for (entry, path) in &self.entries {
-            self.create(entry, path, base.as_ref()).with_context(|| format!("cannot create {path:?}"))?;
+            let source = path.to_str().and_then(|path| sources.get(path)).map_or(&**path, Path::new);
+            self.create(entry, path, base.as_ref().zip(Some(source)))
+                .with_context(|| format!("cannot create {path:?}"))?;
         }
         write_durably(&self.dir.join("entries"), &listed)?;
         write_durably(&self.dir.join("source"), fingerprint.as_bytes())?;
         self.checkpoint()
     }
 
-    fn create(&self, entry: &Entry, path: &Path, base: Option<&File>) -> Result<()> {
+    fn create(&self, entry: &Entry, path: &Path, base: Option<(&File, &Path)>) -> Result<()> {
         let whole = self.in_tree(path);
         match &entry.content {
             Content::Directory => DirBuilder::new().mode(0o700).create(whole)?,
@@ -325,8 +329,8 @@ impl Stage {
             Content::Link(first) => fs::hard_link(self.in_tree(self.path_of(*first)), whole)?,
             Content::File { size, is_from_base } => {
                 let file = File::options().write(true).create_new(true).mode(0o600).open(whole)?;
-                if let Some(base) = base.filter(|_| *is_from_base) {
-                    clone_from_base(base, path, &file, *size)
+                if let Some((base, source)) = base.filter(|_| *is_from_base) {
+                    clone_from_base(base, source, &file, *size)
                         .context("cannot clone it from the base snapshot")?;
                 }
                 file.set_len(*size)?;

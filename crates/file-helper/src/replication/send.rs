@@ -1,6 +1,6 @@
 //! Writes the stream of a snapshot.
 
-use super::Description;
+use super::{Description, Sources};
 use anyhow::{Context as _, Result};
 use csv_api_client::model::{ChangedRange, FileChange, FileDiff, SnapshotOrigin};
 use csv_ondisk::stream::{Content, DATA_BYTES_MAX, Encoder, Entry, Frame, PREAMBLE, Position};
@@ -17,6 +17,7 @@ use uuid::Uuid;
 pub struct Outgoing {
     root: PathBuf,
     entries: Vec<Listed>,
+    sources: Sources,
     /// The device nodes, FIFOs and sockets, which are left out.
     pub skipped: Vec<PathBuf>,
 }
@@ -32,7 +33,18 @@ impl Outgoing {
         let mut listing =
             Listing { root, diff, entries: Vec::new(), inodes: HashMap::new(), skipped: Vec::new() };
         listing.add_all()?;
-        Ok(Outgoing { root: root.to_owned(), entries: listing.entries, skipped: listing.skipped })
+        Ok(Outgoing {
+            root: root.to_owned(),
+            entries: listing.entries,
+            sources: Sources::new(),
+            skipped: listing.skipped,
+        })
+    }
+
+    /// The diff has compared these files with others of the base.
+    #[must_use]
+    pub fn with_sources(self, sources: Sources) -> Outgoing {
+        Outgoing { sources, ..self }
     }
 
     /// The number of names of regular files.
@@ -69,6 +81,9 @@ impl Outgoing {
             }
             hasher.update(&(bytes.len() as u64).to_le_bytes()).update(&bytes);
         }
+        for path in self.sources.iter().flat_map(|(path, source)| [path, source]) {
+            hasher.update(path.as_bytes()).update(&[0]);
+        }
         hasher.finalize().to_string()
     }
 
@@ -84,7 +99,11 @@ impl Outgoing {
         let mut encoder = Encoder::default();
         let mut emit =
             |frame: Frame<'_>| output.write_all(encoder.encode(&frame)).context("cannot write the stream");
-        let description = Description { origin: origin.clone(), fingerprint: self.fingerprint() };
+        let description = Description {
+            origin: origin.clone(),
+            fingerprint: self.fingerprint(),
+            sources: self.sources.clone(),
+        };
         emit(Frame::Begin { base, resume, origin: &serde_json::to_vec(&description)? })?;
         self.entries.iter().try_for_each(|listed| emit(Frame::Entry(listed.entry.clone())))?;
         for (entry, listed) in (0..)

@@ -1,6 +1,6 @@
 //! What is sent of a snapshot: its identity in streams, its base, and the stream itself.
 
-use super::{Outgoing, Token};
+use super::{Outgoing, Sources, Token};
 use anyhow::{Result, ensure};
 use csv_api_client::model::{FileDiff, Snapshot, SnapshotOrigin};
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,9 @@ pub fn newest_base<'a>(
         chains.flat_map(|(_, chain)| chain).any(|file| Path::new(file).ends_with(path))
     };
     let is_related = |other: &&Snapshot| {
-        own.schedule.is_some() && other.origin.schedule == own.schedule && vm_of(&other.origin) == vm_of(own)
+        let is_of_same_vm = vm_of(own).flatten().is_some() && other.origin.paths.len() == own.paths.len();
+        (is_of_same_vm || own.schedule.is_some() && other.origin.schedule == own.schedule)
+            && vm_of(&other.origin) == vm_of(own)
             || other.origin.paths.iter().any(|path| own.paths.contains(path) && !is_backing(path))
     };
     neighbours.iter().filter(is_related).rfind(|other| there.contains(&id_of(other)))
@@ -49,6 +51,7 @@ pub struct Transfer {
     pub token: Token,
     /// The changes since the base.
     pub diff: Vec<FileDiff>,
+    pub sources: Sources,
 }
 
 impl Transfer {
@@ -61,7 +64,7 @@ impl Transfer {
 
     pub fn prepare(&self) -> Result<Outgoing> {
         let Snapshot { directory, files, origin, .. } = &self.snapshot;
-        let stream = Outgoing::new(Path::new(directory), &self.diff)?;
+        let stream = Outgoing::new(Path::new(directory), &self.diff)?.with_sources(self.sources.clone());
         ensure!(
             stream.files() == *files,
             "snapshot {} is damaged: it has {} of its {files} files; send another one",

@@ -1,14 +1,18 @@
 //! Builds a VM from a copy that has come from outside the cluster: a backup or a replica. Neither is trusted, so the files go only
 //! where the VM's own are or where none is, and they are made to refer only to each other.
 
+mod networks;
+mod replaced;
 mod site;
+
+pub use replaced::held_writes;
 
 use super::{Kind, Step, restore_vm, staged, undo};
 use crate::backups::{self, at_length};
 use crate::edits::{self, check_stopped, has_neighbour, named_group, named_vm};
 use crate::machine::Flow;
 use crate::pursuit::Pursuit;
-use crate::sites::custody;
+use crate::sites::{custody, map, order};
 use crate::snapshots::sets::{self, Part};
 use crate::snapshots::stamp;
 use crate::snapshots::store::Store;
@@ -23,7 +27,7 @@ use csv_file_helper::files::{
 };
 use csv_types::snapshot::{DIRECTORY, Key, VmLabel};
 use csv_vm::qemu::IDENTITY;
-use csv_vm::references::{Network, References};
+use csv_vm::references::References;
 use csv_vm::vm_copy::{self, Renames};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -110,13 +114,11 @@ impl RecoverVm {
                 None => original.or(fallback.clone()).ok_or_else(ask)?,
             };
         }
-        Ok(RecoverVm::new(
-            name,
-            mode,
-            Source::Backup { directory, listed: Box::new(listed), chain },
-            manifest.vm,
-            saved,
-        ))
+        let cluster = manifest.vm.cluster.filter(|cluster| *cluster != db.id);
+        let source = Source::Backup { directory, listed: Box::new(listed), chain };
+        let mut recovery = RecoverVm::new(name, mode, source, manifest.vm, saved);
+        recovery.site.map = cluster.map(|_| map::for_copy(db, cluster)).unwrap_or_default();
+        Ok(recovery)
     }
 
     fn new(name: String, mode: Mode, source: Source, label: VmLabel, saved: Vec<SavedFile>) -> RecoverVm {
@@ -137,7 +139,10 @@ impl RecoverVm {
     }
 
     /// Checks what needs no file. Without `is_trusted`, a privileged property must be one that the VM has already.
-    pub fn checked(self, node: &dyn Backend, db: &ClusterDb, is_trusted: bool) -> Result<RecoverVm> {
+    pub fn checked(mut self, node: &dyn Backend, db: &ClusterDb, is_trusted: bool) -> Result<RecoverVm> {
+        if self.label.kind == names::MACHINE {
+            self.map_networks(&References::of_properties(&self.label.properties))?;
+        }
         let (VmLabel { kind, properties, files, .. }, existing) = (&self.label, db.resources.get(&self.name));
         // Whoever can write a backup can write its label too.
         let is_trusted = is_trusted || self.label.is_trusted && matches!(self.source, Source::Replica { .. });
@@ -178,7 +183,8 @@ impl RecoverVm {
         Err(Problem::new(ProblemKind::Conflict, detail, TRUST))
     }
 
-    fn definition(&self, db: &ClusterDb) -> Result<Vec<Command>> {
+    /// The properties that the VM gets here.
+    fn properties(&self, db: &ClusterDb) -> BTreeMap<String, String> {
         let label = &self.label;
         let convert = if self.mode == Mode::Original {
             vm_copy::restored_properties
@@ -187,30 +193,27 @@ impl RecoverVm {
         };
         let mut properties = convert(&label.kind, &label.properties, &self.renames);
         vm_copy::without_history(&mut properties);
-        if label.kind == names::MACHINE {
-            let macs = csv_vm::qemu::mac_addresses(
-                &label.cluster.unwrap_or(db.id).to_string(),
-                &label.name,
-                &label.properties,
-            );
-            self.network().apply(&mut properties, &macs);
+        if label.kind != names::MACHINE {
+            return properties;
         }
-        if self.mode == Mode::Original && label.kind == names::MACHINE {
+        self.connect_cards(db, &mut properties);
+        if self.mode != Mode::Copy {
             let mut identity = label.properties.get(IDENTITY).unwrap_or(&label.name).clone();
-            if let Some(cluster) =
-                label.cluster.filter(|cluster| *cluster != db.id && !identity.contains('/'))
-            {
+            // csvd gives a VM a random identity if another has the same, as the original of a test does.
+            let is_qualified =
+                |cluster: &_| (*cluster != db.id || self.mode == Mode::Isolated) && !identity.contains('/');
+            if let Some(cluster) = label.cluster.filter(is_qualified) {
                 identity = format!("{cluster}/{identity}");
             }
             properties.extend((identity != self.name).then(|| (IDENTITY.to_owned(), identity)));
         }
-        restore_vm::definition(
-            db,
-            &self.name,
-            label,
-            properties,
-            "Name the VM that it belongs to, or restore a backup under a new name with --as.",
-        )
+        properties
+    }
+
+    fn definition(&self, db: &ClusterDb) -> Result<Vec<Command>> {
+        let advice = "Name the VM that it belongs to, or restore a backup under a new name with --as.";
+        let commands = restore_vm::definition(db, &self.name, &self.label, self.properties(db), advice)?;
+        Ok(commands.into_iter().chain(self.policies(db)).collect())
     }
 
     fn verify(&mut self, task: &Running) -> Result<Flow> {
@@ -275,6 +278,7 @@ impl RecoverVm {
     fn plan(&mut self, task: &Running) -> Result<Flow> {
         let db = task.node().fresh_db()?;
         db.resources.get(&self.name).map_or(Ok(()), |vm| check_stopped(&db, vm))?;
+        self.keep_backing_files(task, &db)?;
         let (homes, suffix) = (
             self.homes(task, &db)?,
             format!("restored-{}-{}", stamp(task.view()?.now_unix_ms), &task.id()[..4]),
@@ -307,7 +311,8 @@ impl RecoverVm {
             }
         }
         if self.label.kind == names::MACHINE {
-            self.map_references(task, &db, &References::of_properties(&self.label.properties))?;
+            self.map_disks(task, &db, &References::of_properties(&self.label.properties));
+            self.note_networks(task, &db);
         }
         self.undo = survey.plan(
             task,
@@ -421,7 +426,8 @@ impl RecoverVm {
         if let Some(original) = definition.and_then(|configured| self.label.files.get(configured)) {
             let found =
                 helper(task, VmFilesJob::References(staged::temporary_path(task, &self.files[original])))?;
-            self.map_references(task, &*task.node().db()?, &found)?;
+            self.map_networks(&found)?;
+            self.map_disks(task, &*task.node().db()?, &found);
         }
         let VmLabel { kind, properties, files, backing, .. } = &self.label;
         let restored = vm_copy::restored_properties(kind, properties, &self.renames);
@@ -429,14 +435,17 @@ impl RecoverVm {
             let chain =
                 backing.as_ref().and_then(|chains| chains.get(configured)).map_or(&[][..], Vec::as_slice);
             // The new name decides the format, unless the properties state it.
-            let mut is_qcow2 =
-                !chain.is_empty() || csv_vm::chain::is_qcow2(kind, &restored, &self.renames[configured]);
+            let kept = self.site.kept_backing.get(configured);
+            let mut is_qcow2 = !chain.is_empty()
+                || kept.is_some()
+                || csv_vm::chain::is_qcow2(kind, &restored, &self.renames[configured]);
             for (at, file) in
                 [original].into_iter().chain(chain).map(|original| &self.files[original]).enumerate()
             {
                 let backing = chain
                     .get(at)
-                    .map(|next| paths::absolute(task, &self.files[next].volume, &self.files[next].path));
+                    .map(|next| paths::absolute(task, &self.files[next].volume, &self.files[next].path))
+                    .or(kept.map(Into::into));
                 let relink = || {
                     helper(task, VmFilesJob::Relink { image: staged::temporary_path(task, file), backing })
                 };
@@ -456,6 +465,7 @@ impl RecoverVm {
                         renames,
                         is_clone: self.mode != Mode::Original,
                         network: self.network(),
+                        vlans: self.site.vlans.clone(),
                     },
                 )?;
             }
@@ -464,7 +474,7 @@ impl RecoverVm {
     }
 
     fn publish(&mut self, task: &Running) -> Result<Flow> {
-        self.hold_diverged_disks(task, &*task.node().db()?)?;
+        self.hold_unreplicated(task, &*task.node().db()?)?;
         self.files.values().try_for_each(|file| staged::publish(task, file))?;
         let db = task.node().fresh_db()?;
         task.commit_with(self.definition(&db)?);
@@ -472,31 +482,31 @@ impl RecoverVm {
             Source::Backup { listed, .. } => (&listed.name, false),
             Source::Replica { key, .. } => (&key.name, true),
         };
-        task.commit_with(self.label.id.and_then(|id| match is_failover {
-            true => Some(custody::taking_over(&db, id, self.highest_count())),
-            false => custody::restoring(&db, id, self.label.site_failovers),
+        task.commit_with(self.label.id.into_iter().flat_map(|id| match is_failover {
+            true => custody::taking_over(&db, id, self.highest_count()),
+            false => Vec::from_iter(custody::restoring(&db, id, self.label.site_failovers)),
         }));
         task.commit_with(self.site_records(task, &db));
         let vm = db.resources.get(&self.name).map(|vm| vm.name.as_str());
-        let command = self.undo.as_ref().map(|own| undo::announce(task, own, vm));
+        // After a move, it has nothing that the other site did not have, unless it is held.
+        let command = self.undo.as_ref().filter(|_| !is_failover).map(|own| undo::announce(task, own, vm));
         task.set_result(json!({ "name": self.name, "from": from, "undo": command }));
         let backing = self.label.backing_files().map(|file| &self.files[file]);
-        let backing = Vec::from_iter(
-            backing.map(|file| paths::absolute(task, &file.volume, &file.path).display().to_string()),
-        );
+        let backing =
+            backing.map(|file| paths::absolute(task, &file.volume, &file.path).display().to_string());
+        let backing = Vec::from_iter(backing.chain(self.site.kept_backing.values().cloned()));
         crate::backing::record_files(task, &db, backing.iter())?;
         // Ends the reservation, so that the VM can start.
         self.files.clear();
-        task.note(is_failover.then(|| format!("its disks are from the replica {from}")));
-        Ok(if is_failover && self.starts() { Flow::Next } else { Flow::Done })
-    }
-
-    fn network(&self) -> Network {
-        let default = if self.mode == Mode::Isolated { Network::Removed } else { Network::default() };
-        self.site.network.clone().unwrap_or(default)
+        task.note(self.site.loss.clone());
+        Ok(if is_failover { Flow::Next } else { Flow::Done })
     }
 
     fn start(&mut self, task: &Running) -> Result<Flow> {
+        order::restore(task)?;
+        if !self.starts() {
+            return Ok(Flow::Done);
+        }
         let db = task.node().fresh_db()?;
         let start = || {
             let vm = named_vm(&db, &self.name)?;

@@ -3,12 +3,14 @@
 use super::{Kind, Step};
 use crate::edits::{self, named_vm};
 use crate::machine::Flow;
-use crate::sites::give_back;
+use crate::sites::passes;
 use crate::sites::records::{Origin, TestVm, VmRecord};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Result, Running, paths, usage};
-use csv_cluster::db::{Access, Claim, ClusterDb};
+use csv_api_client::model::Problem;
+use csv_cluster::db::{Access, Claim, ClusterDb, Resource};
 use csv_file_helper::files::{Intent, Operation, OwnFile, User, VmFilesJob};
+use csv_vm::vm_copy;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -21,6 +23,9 @@ pub struct RemoveVm {
     /// The copies of backing files that a failover has made for it. One that has other users is kept.
     #[serde(default)]
     more: Vec<std::path::PathBuf>,
+    /// For the end of a test, the files that it has created. Other disks are kept.
+    #[serde(default)]
+    created: Option<Vec<OwnFile>>,
 }
 
 impl RemoveVm {
@@ -30,7 +35,34 @@ impl RemoveVm {
         let id = db.vm_id(vm);
         let more = TestVm::of(db, id).map(|test| test.backing_files);
         let more = more.or(Origin::of(db, id).map(|origin| origin.backing_files)).unwrap_or_default();
-        Ok(RemoveVm { name: name.to_owned(), id, files: Vec::new(), paths: Vec::new(), more })
+        Ok(RemoveVm { name: name.to_owned(), id, files: Vec::new(), paths: Vec::new(), more, created: None })
+    }
+
+    /// Deletes only what a test failover has created.
+    pub fn of_test(db: &ClusterDb, name: &str) -> Result<RemoveVm> {
+        let removal = RemoveVm::new(db, name)?;
+        let test = TestVm::of(db, removal.id)
+            .ok_or_else(|| Problem::conflict(format!("{name} is no longer the copy of a test")))?;
+        Ok(RemoveVm { created: Some(test.files), ..removal })
+    }
+
+    /// Leaves out the files that the test has not created, and that its VM does not create itself.
+    fn keep_foreign(&mut self, task: &Running, vm: &Resource) {
+        let Some(created) = &self.created else { return };
+        let mut own = vm_copy::saved_files(&vm.name, &vm.kind, &vm.properties);
+        own.extend(self.more.iter().cloned());
+        // A first start creates the UEFI variables beside the disk, and an edit replaces a definition.
+        own.extend(created.iter().map(|file| format!("{}.nvram", file.path.display()).into()));
+        own.extend(
+            vm.properties
+                .get("definition")
+                .map(std::path::PathBuf::from)
+                .filter(|path| created.iter().any(|file| file.path == *path)),
+        );
+        let foreign = self.files.extract_if(.., |file| !created.contains(file) && !own.contains(&file.path));
+        task.note(Vec::from_iter(foreign.map(|file| {
+            format!("warning: {} was kept, because the test has not created it", file.path.display())
+        })));
     }
 
     fn plan(&mut self, task: &Running) -> Result<Flow> {
@@ -42,6 +74,7 @@ impl RemoveVm {
             volumes: paths::readable(&db),
         };
         self.files = in_helper(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)?;
+        self.keep_foreign(task, named_vm(&db, &self.name)?);
         for file in &self.files {
             let (volume, path) = paths::locate(task, &db, &file.path.to_string_lossy())?;
             self.paths.push(Claim::path(&volume, &path, Access::Remove));
@@ -53,9 +86,9 @@ impl RemoveVm {
         let volumes = std::collections::BTreeSet::from_iter(self.paths.iter().filter_map(Claim::volume));
         let files = self.files.iter().map(|file| file.path.clone()).collect();
         let usage = usage::others_of(task, &self.name, files, Intent::Delete, &Vec::from_iter(volumes))?;
-        // The snapshots of a failback have their own copies of the backing files.
+        // The snapshots of a move between sites have their own copies of the backing files.
         let db = task.node().fresh_db()?;
-        let failbacks = give_back::snapshot_names(task, &db, self.id)?;
+        let failbacks = passes::names(task, &db, self.id)?;
         let is_failback = |user: &User| matches!(user, User::Snapshot(name) if failbacks.contains(name));
         let mut usage = usage.without(|user| *user == User::Backing(self.name.clone()) || is_failback(user));
         for file in &self.more {
@@ -75,6 +108,10 @@ impl RemoveVm {
             volumes: paths::readable(&*task.node().fresh_db()?),
         };
         in_helper::<()>(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)?;
+        let released = passes::release_replicas(task, &*task.node().db()?, self.id);
+        task.note(
+            released.err().map(|problem| format!("warning: its replicas are still held: {}", problem.detail)),
+        );
         task.set_result(
             json!({ "name": self.name, "deleted": Vec::from_iter(self.files.iter().map(|file| &file.path)) }),
         );

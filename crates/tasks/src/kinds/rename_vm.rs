@@ -3,6 +3,7 @@
 use super::{Kind, Step};
 use crate::edits::{self, check_stopped};
 use crate::machine::Flow;
+use crate::sites::records::{TestVm, VmRecord};
 use crate::vm_disks::Guest;
 use crate::{Result, Running};
 use csv_api_client::model::Problem;
@@ -33,7 +34,13 @@ impl RenameVm {
             ..Default::default()
         };
         let identity = needs_identity.then(|| Command::ResourceSet { name: from.clone(), change });
-        Ok(identity.into_iter().chain([Command::VmRename { from: from.clone(), to: to.clone() }]).collect())
+        // The copy of a test is an ordinary VM from now on.
+        let kept = TestVm::of(db, db.vm_id(vm)).map(|_| TestVm::removed(db.vm_id(vm)));
+        Ok(identity
+            .into_iter()
+            .chain(kept)
+            .chain([Command::VmRename { from: from.clone(), to: to.clone() }])
+            .collect())
     }
 
     fn rename(&mut self, task: &Running) -> Result<Flow> {

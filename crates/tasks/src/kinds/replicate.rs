@@ -3,7 +3,7 @@
 use super::take_snapshot::snapshots_of;
 use super::{Kind, Step};
 use crate::machine::Flow;
-use crate::sites::reporter;
+use crate::sites::{custody, passes};
 use crate::snapshots::schedule::{Plan, PlanRef, Replica};
 use crate::snapshots::sets::{self, Inventory, Part};
 use crate::snapshots::store::Store;
@@ -44,7 +44,7 @@ impl Replicate {
             .find(&*task.node().fresh_db()?)
             .filter(|plan| plan.definition.spec.replicate_to.is_some());
         let Some(plan) = plan else { return Ok(Flow::Done) };
-        let mut replica = plan.replica.clone();
+        let mut replica = Replica { tried_unix_ms: task.view()?.now_unix_ms, ..plan.replica.clone() };
         let outcome = work(self, task, &plan, &mut replica);
         replica.error = plan.report(task, plan.replica.error.as_ref(), &outcome);
         task.commit_with(plan.recording(task, &plan.keys[1], &replica));
@@ -58,7 +58,14 @@ impl Replicate {
             return Ok(());
         }
         let (own, mut statuses) = (snapshots_of(task, &*task.db()?, plan)?, Statuses::default());
+        let db = task.node().db()?;
+        let is_stale = |part: &Part| part.label().vm.as_ref().is_some_and(|vm| custody::is_stale(&db, vm));
+        if plan.latest(&own).is_some_and(is_stale) {
+            (replica.stale_unix_ms, replica.sending) = (plan.progress.taken_unix_ms, None);
+            return Ok(());
+        }
         let mut resumed = set_of(&own, replica.sending);
+        resumed.retain(|part| !is_stale(part));
         // It is only worth continuing if some of it has arrived.
         if !statuses.of_set(task, plan, &resumed)?.iter().zip(&resumed).any(|((_, status), part)| {
             let view = part.view(task, Role::Read);
@@ -70,10 +77,7 @@ impl Replicate {
         sets::check_complete(&set)?;
         let (destinations, label) = (statuses.of_set(task, plan, &set)?, set[0].label());
         replica.sending = Some(label.id);
-        let db = task.node().db()?;
-        let records =
-            plan.recording(task, &plan.keys[1], replica).into_iter().chain(reporter::guarding(&db, plan));
-        task.node().order_all(&db, records.collect())?;
+        task.node().order_all(&db, Vec::from_iter(plan.recording(task, &plan.keys[1], replica)))?;
         for (part, (to, status)) in set.iter().zip(destinations) {
             let bases = bases(task, plan, (part, &own), &status)?;
             let keep = Some(plan.definition.spec.replica_retention());
@@ -81,13 +85,9 @@ impl Replicate {
         }
         (replica.base, replica.sending) = (Some((label.id, label.created_unix_ms)), None);
         self.sent = Some((set[0].volume.clone(), set[0].key()));
-        let cleaned =
-            plan.definition.vm_id.map_or(Ok(()), |vm| crate::sites::take_back::delete_replicas(task, vm));
-        task.note(
-            cleaned
-                .err()
-                .map(|problem| format!("the replicas of its failback were not deleted: {}", problem.detail)),
-        );
+        task.note(passes::delete_superseded(task, label).err().map(|problem| {
+            format!("the snapshots of its last move between the sites were not deleted: {}", problem.detail)
+        }));
         Ok(())
     }
 

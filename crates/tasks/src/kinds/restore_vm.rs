@@ -259,7 +259,7 @@ pub(super) fn definition(
     }
     properties.retain(|key, _| existing.is_none() || key != IDENTITY);
     let mut commands = edits::definition(db, name, &label.kind, properties)?;
-    let policies = label.policies.as_ref().and_then(|policies| Policies::deserialize(policies).ok());
+    let policies = Policies::in_label(label);
     let Policies { mut group, resource: policy, mut possible } = policies.unwrap_or_default();
     let is_known = |node: &_| db.nodes.contains_key(node) && label.cluster.is_none_or(|id| id == db.id);
     group.preferred.retain(|node| is_known(node));

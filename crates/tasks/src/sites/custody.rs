@@ -1,13 +1,14 @@
 //! Whether this cluster has a VM, or another site does. Nothing here does I/O.
 
-use super::records::{Lost, Origin, VmRecord};
-use crate::edits::{has_neighbour, is_active, is_wanted};
+use super::records::{Handover, Lost, Origin, VmRecord};
+use crate::Result;
+use crate::edits::{has_neighbour, is_wanted};
 use crate::snapshots::schedule::{Plan, load};
-use crate::{Result, names};
-use csv_api_client::model::{Alert, AlertKind, Problem, ProblemKind, Severity};
+use csv_api_client::model::{Problem, ProblemKind, SitePlace};
 use csv_cluster::db::{ClusterDb, Command, Resource};
 use csv_cluster::groups::manager::GroupView;
-use csv_cluster::groups::site_watch::{self, WATCH_KEY, Watch};
+use csv_cluster::groups::site_watch;
+use csv_types::snapshot::VmLabel;
 use uuid::Uuid;
 
 /// With a VM's ID: how often it had failed over when this cluster took it over.
@@ -33,10 +34,41 @@ pub fn lost(db: &ClusterDb, vm: Uuid) -> Option<Lost> {
     Lost::of(db, vm).filter(|lost| Some(lost.site_failovers) > site_failovers(db, vm))
 }
 
-/// The command that takes a VM over from whichever site has it. `known` is the count that its replica has.
-pub fn taking_over(db: &ClusterDb, vm: Uuid, known: Option<u32>) -> Command {
+/// The commands that take a VM over from whichever site has it. `known` is the count that its replica has.
+#[must_use]
+pub fn taking_over(db: &ClusterDb, vm: Uuid, known: Option<u32>) -> Vec<Command> {
     let highest = known.max(site_failovers(db, vm)).max(lost(db, vm).map(|lost| lost.site_failovers));
-    set_site_failovers(vm, highest.unwrap_or(0).saturating_add(1))
+    vec![set_site_failovers(vm, highest.unwrap_or(0).saturating_add(1)), Handover::default().stored(vm)]
+}
+
+/// The commands that give a stopped VM up, once `site` has its last state. From then on only that site can start it.
+#[must_use]
+pub fn releasing(db: &ClusterDb, vm: Uuid, site: &str, (set, is_failover): (Uuid, bool)) -> Vec<Command> {
+    let count = site_failovers(db, vm).unwrap_or(0).saturating_add(1);
+    let handover = Handover { sent: Some(set), is_failover, ..Handover::of(db, vm).unwrap_or_default() };
+    vec![handover.stored(vm), Lost { is_confirmed: false, ..Lost::to(site, count) }.stored(vm)]
+}
+
+/// The set with the last state of a VM that was released, and has not been taken over here since.
+#[must_use]
+pub fn released(db: &ClusterDb, vm: Uuid) -> Option<Uuid> {
+    lost(db, vm).and(Handover::of(db, vm)?.sent)
+}
+
+/// Refuses a VM that a site with this count hands over, if this cluster has taken it over since. The request may be a late one.
+pub fn check_offer(db: &ClusterDb, vm: Uuid, count: Option<u32>) -> Result<()> {
+    let own = site_failovers(db, vm);
+    if own < count || own == count && db.vm_by_id(vm).is_none() {
+        return Ok(());
+    }
+    let detail = format!("{} has the VM already, or has reclaimed it", db.name);
+    Err(Problem::new(ProblemKind::Conflict, detail, "Remove one of the two copies."))
+}
+
+/// Whether this cluster has taken the VM over since the snapshot was taken.
+#[must_use]
+pub fn is_stale(db: &ClusterDb, snapshot: &VmLabel) -> bool {
+    snapshot.id.and_then(|id| site_failovers(db, id)) > snapshot.site_failovers
 }
 
 /// The command for a restore of a backup with that count. It takes no VM from another site.
@@ -52,11 +84,8 @@ pub fn surrender(db: &ClusterDb, id: Uuid, new: &Lost) -> Vec<Command> {
     let Some(vm) = db.vm_by_id(id).filter(|_| Some(new.site_failovers) > site_failovers(db, id)) else {
         return Vec::new();
     };
-    let old = lost(db, id);
-    let is_news = old.as_ref().is_none_or(|old| old.site_failovers < new.site_failovers);
-    let has_diverged =
-        new.has_diverged || old.map_or_else(|| has_run_unreported(db, vm), |old| old.has_diverged);
-    let new = Lost { has_diverged, ..new.clone() };
+    let rank = |lost: &Lost| (lost.site_failovers, lost.is_confirmed, lost.is_removed);
+    let is_news = lost(db, id).is_none_or(|old| rank(&old) < rank(new));
     let stop = match has_neighbour(db, vm) {
         true => Command::ResourceOffline { name: vm.name.clone() },
         false => Command::GroupOffline {
@@ -67,62 +96,47 @@ pub fn surrender(db: &ClusterDb, id: Uuid, new: &Lost) -> Vec<Command> {
     is_news.then(|| new.stored(id)).into_iter().chain(is_wanted(db, vm).then_some(stop)).collect()
 }
 
-fn watches(db: &ClusterDb) -> impl Iterator<Item = Watch> {
-    db.properties_with(WATCH_KEY).filter_map(|(key, _)| load(db, key))
+/// Why another site has a VM.
+#[derive(Debug)]
+pub(super) struct Absence {
+    pub(super) site: String,
+    pub(super) place: SitePlace,
+    /// What follows "has" and comes before the site.
+    pub(super) what: &'static str,
+    next: &'static str,
 }
 
-/// Whether the VM may have run since a second site stopped responding.
-fn has_run_unreported(db: &ClusterDb, vm: &Resource) -> bool {
-    let has_changed = |since| db.groups.get(&vm.group).is_some_and(|group| group.since_unix_ms >= since);
-    watches(db)
-        .filter_map(|watch| watch.silent_since_unix_ms)
-        .any(|since| is_active(db, vm) || has_changed(since))
-}
-
-#[must_use]
-pub fn divergence(vm: &str, snapshot: &str) -> String {
-    format!(
-        "{vm} may have run at both sites, so a hold was put on the snapshot {snapshot} with what it wrote here"
-    )
-}
-
-/// How another site has come to have a VM.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Departure {
-    Failover,
-    Failback,
-    Reclaim,
-}
-
-impl Departure {
-    fn of(db: &ClusterDb, vm: Uuid) -> Option<(String, Departure)> {
-        let site = lost(db, vm)?.site;
-        Some(match Origin::of(db, vm) {
-            None => (site, Departure::Failover),
-            Some(Origin { sent: Some(_), .. }) => (site, Departure::Failback),
-            Some(_) => (site, Departure::Reclaim),
-        })
+impl Absence {
+    pub(super) fn of(db: &ClusterDb, vm: Uuid) -> Option<Absence> {
+        let (lost, handover) = (lost(db, vm)?, Handover::of(db, vm).unwrap_or_default());
+        let (place, what, next) = match handover.sent {
+            _ if lost.is_removed => {
+                (SitePlace::Abandoned, "been removed after a move to", "Remove the copy here.")
+            }
+            Some(_) if !handover.is_failover => {
+                (SitePlace::Returning, "been handed back to", "Repeat `csvctl site failback` here.")
+            }
+            Some(_) if !lost.is_confirmed => {
+                (SitePlace::Sent, "been handed to", "Repeat `csvctl site failover` at that site.")
+            }
+            None if Origin::of(db, vm).is_some() => {
+                (SitePlace::Reclaimed, "been reclaimed by", "Remove the copy here.")
+            }
+            Some(_) | None => (SitePlace::Away, "failed over to", "Run `csvctl site failback` at that site."),
+        };
+        Some(Absence { site: lost.site, place, what, next })
     }
 
-    /// What follows "has" and comes before the site, and what to do about `vm`.
-    fn words(self, vm: &str) -> (&'static str, String) {
-        let (what, next) = match self {
-            Departure::Failover => ("failed over to", "Run `csvctl site failback` at that site."),
-            Departure::Failback => ("been handed back to", "Repeat `csvctl site failback` here."),
-            Departure::Reclaim => ("been reclaimed by", "Remove the copy here."),
-        };
-        (
-            what,
-            format!("{next} If that site's copy is lost or unwanted, run `csvctl site reclaim {vm}` here."),
-        )
+    pub(super) fn advice(&self, vm: &str) -> String {
+        format!("{} If that site's copy is lost or unwanted, run `csvctl site reclaim {vm}` here.", self.next)
     }
 }
 
 /// Refuses a VM that another site has.
 pub fn check_held(db: &ClusterDb, vm: &Resource) -> Result<()> {
-    let Some((site, departure)) = Departure::of(db, db.vm_id(vm)) else { return Ok(()) };
-    let (what, next) = departure.words(&vm.name);
-    Err(Problem::new(ProblemKind::Conflict, format!("{} has {what} {site}", vm.name), &next))
+    let Some(absence) = Absence::of(db, db.vm_id(vm)) else { return Ok(()) };
+    let detail = format!("{} has {} {}", vm.name, absence.what, absence.site);
+    Err(Problem::new(ProblemKind::Conflict, detail, &absence.advice(&vm.name)))
 }
 
 pub(crate) fn check_backup(db: &ClusterDb, view: &GroupView, vm: &Resource) -> Result<()> {
@@ -131,13 +145,14 @@ pub(crate) fn check_backup(db: &ClusterDb, view: &GroupView, vm: &Resource) -> R
     Err(Problem::new(
         ProblemKind::Conflict,
         format!("cannot back up {} yet: {why}", vm.name),
-        "Try again in a minute.",
+        "Try again when that site has responded.",
     ))
 }
 
-/// New snapshots of stale disks would only displace older ones.
-pub(crate) fn is_plan_suspended(db: &ClusterDb, plan: &Plan) -> bool {
-    plan.definition.vm_id.is_some_and(|id| lost(db, id).is_some())
+/// Why a plan does not run. New snapshots of stale disks would only displace older ones.
+#[must_use]
+pub fn suspension(db: &ClusterDb, plan: &Plan) -> Option<String> {
+    Some(format!("its VM is at {}", lost(db, plan.definition.vm_id?)?.site))
 }
 
 pub(crate) fn is_plan_awaiting(db: &ClusterDb, view: &GroupView, plan: &Plan) -> bool {
@@ -145,61 +160,31 @@ pub(crate) fn is_plan_awaiting(db: &ClusterDb, view: &GroupView, plan: &Plan) ->
     vm.is_some_and(|vm| site_watch::wait_reason(db, view, vm).is_some())
 }
 
-pub(crate) fn alerts(db: &ClusterDb) -> Vec<Alert> {
-    let alert = |kind, subject: &str, text, next: &str| Alert {
-        kind,
-        subject: subject.to_owned(),
-        severity: Severity::Warning,
-        text,
-        next: next.to_owned(),
-        pending: false,
-    };
-    let mut away = Vec::from_iter(
-        names::machines(db).filter_map(|vm| Some((Departure::of(db, db.vm_id(vm))?, vm.name.as_str()))),
-    );
-    away.sort();
-    // An alert is identified by its site, so it describes the first kind of departure.
-    let failed_over = away.chunk_by(|a, b| a.0.0 == b.0.0).map(|vms| {
-        let (site, departure) = &vms[0].0;
-        let same = vms.iter().filter(|(of, _)| of.1 == *departure).map(|(_, name)| *name);
-        let ((what, next), names) = (departure.words("VM"), names::told(same));
-        let text =
-            format!("These VMs have {what} {site}, and are neither started nor backed up here: {names}");
-        alert(AlertKind::VmFailedOver, site, text, &next)
-    });
-    let unanswered = watches(db).filter(|watch| watch.is_unanswered).map(|Watch { host, .. }| {
-        let text = format!("This cluster has started its VMs after an outage, although {host} has not confirmed that they have not failed over");
-        let next = "Restore the SSH connection. VMs that have failed over are stopped here as soon as it works; until then, check that site.";
-        alert(AlertKind::SiteUnanswered, &host, text, next)
-    });
-    failed_over.chain(unanswered).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sites::state::alerts;
     use csv_node_tools::testbed::Bed;
 
     #[test]
-    fn a_vm_has_diverged_if_it_ran_while_the_other_site_was_silent() {
-        let has_diverged = |is_silent: bool, is_stopped: bool, stopped_ms: u64| {
-            let mut bed = Bed::nodes(1);
-            bed.machine("web", 1);
-            let id = bed.db.vm_id(&bed.db.resources["web"]);
-            let watch = Watch { silent_since_unix_ms: is_silent.then_some(100), ..Watch::default() };
-            bed.db.properties.insert(format!("{WATCH_KEY}b"), serde_json::json!(watch).to_string());
-            let group = bed.db.groups.get_mut("web").unwrap();
-            (group.owner, group.since_unix_ms) = (group.owner.filter(|_| !is_stopped), stopped_ms);
-            for count in [1, 2] {
-                surrender(&bed.db, id, &Lost::to("b", count))
-                    .into_iter()
-                    .for_each(|command| _ = bed.ok(command));
-                bed.db.properties.remove(&format!("{WATCH_KEY}b"));
-            }
-            lost(&bed.db, id).unwrap().has_diverged
+    fn a_released_vm_is_shown_as_far_as_the_other_site_has_confirmed() {
+        let mut bed = Bed::nodes(1);
+        bed.machine("web", 1);
+        let (id, set) = (bed.db.vm_id(&bed.db.resources["web"]), Uuid::from_u128(7));
+        let mut place = |step: &dyn Fn(&ClusterDb) -> Vec<Command>| {
+            step(&bed.db).into_iter().for_each(|command| _ = bed.ok(command));
+            (Absence::of(&bed.db, id).map(|absence| absence.place), released(&bed.db, id))
         };
-        assert!(has_diverged(true, false, 0) && has_diverged(true, true, 100));
-        assert!(!has_diverged(true, true, 99) && !has_diverged(false, false, 100));
+        assert_eq!(place(&|db| releasing(db, id, "b", (set, true))), (Some(SitePlace::Sent), Some(set)));
+        assert_eq!(place(&|db| surrender(db, id, &Lost::to("b", 1))).0, Some(SitePlace::Away));
+        let removed = Lost { is_removed: true, ..Lost::to("b", 1) };
+        assert_eq!(place(&|db| surrender(db, id, &removed)).0, Some(SitePlace::Abandoned));
+        assert_eq!(place(&|db| taking_over(db, id, None)), (None, None));
+        assert_eq!(
+            place(&|db| surrender(db, id, &Lost::to("b", 3))),
+            (Some(SitePlace::Away), None),
+            "that state is outdated"
+        );
     }
 
     #[test]
@@ -220,7 +205,7 @@ mod tests {
             restoring(&bed.db, id, Some(1)).is_none(),
             "the other site's backup gives no right to start it"
         );
-        bed.ok(taking_over(&bed.db, id, None));
+        taking_over(&bed.db, id, None).into_iter().for_each(|command| _ = bed.ok(command));
         assert_eq!((site_failovers(&bed.db, id), hear(&mut bed, 1)), (Some(2), (0, true)));
         assert!(alerts(&bed.db).is_empty());
         assert_eq!(hear(&mut bed, 3), (1, false));

@@ -1,20 +1,64 @@
-//! Applies a site's map to the bridges and read-only disks of a VM. Nothing here does I/O.
+//! Applies a site's map to the bridges, VLANs, addresses and read-only disks of a VM. Nothing here does I/O.
 //!
-//! A map for one VM can also name a single card, as `CARD/BRIDGE`. That keeps the way back exact where two bridges have become one.
+//! A map for one VM can also name a single card, as `CARD/BRIDGE` or `CARD/VLAN`, and a single address. That keeps the way back exact
+//! where two networks have become one.
 
 use crate::Result;
 use crate::snapshots::schedule::load;
 use csv_api_client::model::{Problem, SiteMap, SiteMapEdit};
 use csv_cluster::db::ClusterDb;
+use csv_vm::devices::VLAN_MAX;
 use csv_vm::references::Bridges;
+use ipnet::IpNet;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Component, Path, PathBuf};
+use uuid::Uuid;
 
 pub const KEY: &str = "site-map";
 const ENTRIES_MAX: usize = 256;
 
+type Entries = BTreeMap<String, String>;
+
 #[must_use]
 pub fn of(db: &ClusterDb) -> SiteMap {
     load(db, KEY).unwrap_or_default()
+}
+
+/// The property with the map of a site that this cluster reports to.
+pub(super) fn key_of(cluster: Uuid) -> String {
+    format!("{KEY}.{cluster}")
+}
+
+fn kinds(map: &mut SiteMap) -> [&mut Entries; 4] {
+    [&mut map.bridges, &mut map.paths, &mut map.vlans, &mut map.subnets]
+}
+
+/// The entries of `over` take precedence.
+#[must_use]
+pub fn merged(mut map: SiteMap, mut over: SiteMap) -> SiteMap {
+    kinds(&mut map).into_iter().zip(kinds(&mut over)).for_each(|(entries, more)| entries.append(more));
+    map
+}
+
+/// A name that several entries lead to is left out.
+#[must_use]
+pub fn inverted(mut map: SiteMap) -> SiteMap {
+    for entries in kinds(&mut map) {
+        let is_unique = |to: &String| entries.values().filter(|other| *other == to).count() == 1;
+        *entries = entries
+            .iter()
+            .filter(|(_, to)| is_unique(to))
+            .map(|(from, to)| (to.clone(), from.clone()))
+            .collect();
+    }
+    map
+}
+
+/// The map for a copy that was made in another cluster.
+#[must_use]
+pub fn for_copy(db: &ClusterDb, cluster: Option<Uuid>) -> SiteMap {
+    merged(inverted(cluster.and_then(|cluster| load(db, &key_of(cluster))).unwrap_or_default()), of(db))
 }
 
 pub fn check_bridge(name: &str) -> Result<()> {
@@ -24,20 +68,46 @@ pub fn check_bridge(name: &str) -> Result<()> {
     Err(Problem::invalid(format!("{name:?} is not the name of a bridge")))
 }
 
-pub fn edited(mut map: SiteMap, edit: SiteMapEdit) -> Result<SiteMap> {
-    let plain = |path: String| PathBuf::from_iter(Path::new(&path).components()).display().to_string();
-    let paths = edit.paths.into_iter().map(|(there, here)| (plain(there), here.map(plain))).collect();
-    for (entries, edits) in [(&mut map.bridges, edit.bridges), (&mut map.paths, paths)] {
-        entries.retain(|there, _| !edits.contains_key(there));
-        entries.extend(edits.into_iter().filter_map(|(there, here)| Some((there, here?))));
+pub fn edited(
+    mut map: SiteMap,
+    SiteMapEdit { bridges, paths, vlans, subnets }: SiteMapEdit,
+) -> Result<SiteMap> {
+    let path = |path: String| Ok(PathBuf::from_iter(Path::new(&path).components()).display().to_string());
+    let vlan = |tag: String| {
+        let number = tag.trim().parse().ok().filter(|number| (1..=VLAN_MAX).contains(number));
+        number
+            .map(|number| number.to_string())
+            .ok_or_else(|| Problem::invalid(format!("{tag:?} is not a VLAN from 1 to {VLAN_MAX}")))
+    };
+    let subnet = |text: String| {
+        let wrong = |_| Problem::invalid(format!("{text:?} is not a subnet such as 10.0.0.0/24"));
+        text.trim().parse().map(|subnet: IpNet| subnet.trunc().to_string()).map_err(wrong)
+    };
+    let edits: [(_, &dyn Fn(String) -> Result<String>); 4] =
+        [(bridges, &Ok), (paths, &path), (vlans, &vlan), (subnets, &subnet)];
+    for (entries, (edits, plain)) in kinds(&mut map).into_iter().zip(edits) {
+        for (there, here) in edits {
+            let there = plain(there)?;
+            entries.remove(&there);
+            entries.extend(here.map(plain).transpose()?.map(|here| (there, here)));
+        }
     }
     check(&map).map(|()| map)
 }
 
+fn subnets(map: &SiteMap) -> impl Iterator<Item = (IpNet, IpNet)> {
+    map.subnets.iter().filter_map(|(from, to)| from.parse().ok().zip(to.parse().ok()))
+}
+
 fn check(map: &SiteMap) -> Result<()> {
-    if map.bridges.len() + map.paths.len() > ENTRIES_MAX {
+    if map.bridges.len() + map.paths.len() + map.vlans.len() + map.subnets.len() > ENTRIES_MAX {
         return Err(Problem::invalid(format!(
             "a site map has at most {ENTRIES_MAX} entries; map directories instead of files"
+        )));
+    }
+    if let Some((from, to)) = subnets(map).find(|(from, to)| from.netmask() != to.netmask()) {
+        return Err(Problem::invalid(format!(
+            "{from} and {to} must have the same address family and prefix length"
         )));
     }
     map.bridges.iter().flat_map(|(from, to)| [from, to]).try_for_each(|name| check_bridge(name))?;
@@ -52,26 +122,32 @@ fn check(map: &SiteMap) -> Result<()> {
     })
 }
 
-/// The bridge of each card afterwards.
+/// The bridge or VLAN of each card afterwards.
 #[must_use]
-pub fn bridges(map: &SiteMap, cards: &Bridges) -> Bridges {
-    let mapped = |(card, bridge): (&String, &String)| {
-        (
-            card.clone(),
-            map.bridges
-                .get(&format!("{card}/{bridge}"))
-                .or(map.bridges.get(bridge))
-                .unwrap_or(bridge)
-                .clone(),
-        )
-    };
-    cards.iter().map(mapped).collect()
+pub fn cards(entries: &Entries, cards: &Bridges) -> Bridges {
+    let mapped =
+        |card, old| entries.get(&format!("{card}/{old}")).or(entries.get(old)).unwrap_or(old).clone();
+    cards.iter().map(|(card, old)| (card.clone(), mapped(card, old))).collect()
 }
 
 /// The entries that put these cards back where they were.
 pub(crate) fn reversed(before: &Bridges, after: &Bridges) -> Bridges {
-    let changed = before.iter().zip(after.values()).filter(|((_, old), new)| old != new);
-    changed.map(|((card, old), new)| (format!("{card}/{new}"), old.clone())).collect()
+    before
+        .iter()
+        .zip(after.values())
+        .map(|((card, old), new)| (format!("{card}/{new}"), old.clone()))
+        .collect()
+}
+
+/// The smallest subnet applies, and the address keeps its place in it.
+pub(crate) fn address(map: &SiteMap, old: IpAddr) -> IpAddr {
+    let entry =
+        subnets(map).filter(|(from, _)| from.contains(&old)).max_by_key(|(from, _)| from.prefix_len());
+    match (entry.map(|(_, to)| to), old) {
+        (Some(IpNet::V4(to)), IpAddr::V4(old)) => (to.network() | old & to.hostmask()).into(),
+        (Some(IpNet::V6(to)), IpAddr::V6(old)) => (to.network() | old & to.hostmask()).into(),
+        (_, old) => old,
+    }
 }
 
 /// The longest entry applies.
@@ -91,14 +167,23 @@ mod tests {
 
     #[test]
     fn an_edit_changes_only_its_entries_however_a_path_is_spelt() {
-        let map = SiteMap { bridges: pairs(&[("a", "x"), ("b", "y")]), paths: pairs(&[("/iso", "/old")]) };
+        let map = SiteMap {
+            bridges: pairs(&[("a", "x"), ("b", "y")]),
+            paths: pairs(&[("/iso", "/old")]),
+            ..SiteMap::default()
+        };
         let edit = SiteMapEdit {
             bridges: [("a".into(), None)].into(),
             paths: [("/iso/".into(), Some("/new//".into()))].into(),
+            ..SiteMapEdit::default()
         };
         assert_eq!(
             edited(map, edit).unwrap(),
-            SiteMap { bridges: pairs(&[("b", "y")]), paths: pairs(&[("/iso", "/new")]) }
+            SiteMap {
+                bridges: pairs(&[("b", "y")]),
+                paths: pairs(&[("/iso", "/new")]),
+                ..SiteMap::default()
+            }
         );
     }
 
@@ -106,9 +191,36 @@ mod tests {
     fn bridges_that_become_one_are_told_apart_on_the_way_back() {
         let map = SiteMap { bridges: pairs(&[("a", "x"), ("b", "x")]), ..SiteMap::default() };
         let before = pairs(&[("nic", "a"), ("nic1", "b"), ("nic2", "x")]);
-        let after = bridges(&map, &before);
+        let after = cards(&map.bridges, &before);
         assert_eq!(after, pairs(&[("nic", "x"), ("nic1", "x"), ("nic2", "x")]));
-        assert_eq!(bridges(&SiteMap { bridges: reversed(&before, &after), ..map }, &after), before);
+        assert_eq!(cards(&reversed(&before, &after), &after), before);
+        assert!(inverted(map).bridges.is_empty());
+    }
+
+    #[test]
+    fn an_address_keeps_its_place_in_its_subnet_in_both_directions() {
+        let edit = |pairs: &[(&str, &str)]| {
+            let subnets =
+                pairs.iter().map(|(from, to)| ((*from).to_owned(), Some((*to).to_owned()))).collect();
+            edited(SiteMap::default(), SiteMapEdit { subnets, ..SiteMapEdit::default() })
+        };
+        let map = edit(&[
+            ("10.0.0.9/16", "10.1.0.0/16"),
+            ("10.0.7.0/24", "10.9.9.0/24"),
+            ("FD00::/64", "fd01::/64"),
+        ])
+        .unwrap();
+        for (old, new) in [
+            ("10.0.3.4", "10.1.3.4"),
+            ("10.0.7.4", "10.9.9.4"),
+            ("fd00::5", "fd01::5"),
+            ("8.8.8.8", "8.8.8.8"),
+        ] {
+            let [old, new]: [IpAddr; 2] = [old, new].map(|text| text.parse().unwrap());
+            assert_eq!((address(&map, old), address(&inverted(map.clone()), new)), (new, old));
+        }
+        let wrong = [("10.0.0.0/24", "10.1.0.0/16"), ("10.0.0.0/24", "fd00::/24"), ("10.0.0.0", "10.1.0.0")];
+        assert!(wrong.into_iter().all(|entry| edit(&[entry]).is_err()));
     }
 
     #[test]

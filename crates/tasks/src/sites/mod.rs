@@ -1,20 +1,25 @@
 //! Two clusters as the first and the second site of the same VMs (decision 094). They share no state and cannot fence each other.
 //!
-//! Each failover and failback raises a count that belongs to the VM, and the cluster with the higher count has the VM.
+//! Each takeover raises a count that belongs to the VM, and the cluster with the higher count has the VM.
 
 pub mod custody;
-pub mod give_back;
+pub mod give;
+pub mod guards;
 pub mod isolation;
 pub mod map;
+pub mod order;
+pub mod passes;
 pub mod plan;
 pub mod records;
 pub mod reporter;
+pub mod requests;
 pub mod roster;
-pub mod take_back;
+pub mod state;
 
 use crate::worker::in_helper;
 use crate::{Backend, Result, edits};
-use csv_cluster::groups::site_watch;
+use csv_api_client::model::ProblemKind;
+use csv_cluster::db::{ClusterDb, Command};
 use csv_file_helper::files::Operation;
 use csv_file_helper::replication::LinkJob;
 use records::Lost;
@@ -22,20 +27,37 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
+/// In each round of simultaneous edits, one succeeds.
+const EDIT_TRIES_MAX: usize = 64;
+
+/// Gives the commands that `plan` computes from the present database, unless what they change has changed meanwhile.
+pub fn edit(node: &dyn Backend, plan: impl Fn(&ClusterDb) -> Result<Vec<Command>>) -> Result<bool> {
+    let attempt = || {
+        let db = node.fresh_db()?;
+        let commands = plan(&db)?;
+        let key = |command: &Command| {
+            if let Command::Property { key, .. } = command { Some(key.clone()) } else { None }
+        };
+        let keys = Vec::from_iter(commands.iter().filter_map(key));
+        node.order_unless_changed(&db, &Vec::from_iter(keys.iter().map(String::as_str)), commands)
+    };
+    let is_final = |outcome: &Result<bool>| {
+        !outcome.as_ref().is_err_and(|problem| problem.kind == ProblemKind::Outdated)
+    };
+    std::iter::repeat_with(attempt).take(EDIT_TRIES_MAX).find(is_final).unwrap_or_else(attempt)
+}
+
 /// Turns a VM off and keeps it off, because another site has it. A shutdown could leave it on the network for minutes.
 pub fn give_up(node: &dyn Backend, id: Uuid, lost: &Lost) -> Result<()> {
     if custody::surrender(&*node.db()?, id, lost).is_empty() {
         return Ok(());
     }
-    let (db, view) = (node.fresh_db()?, node.view()?);
-    let active = db.vm_by_id(id).filter(|vm| edits::is_active(&db, vm));
-    // After an outage, the database still has the state from before it for a VM that waits for this news.
-    let has_diverged = active.is_some_and(|vm| site_watch::wait_reason(&db, &view, vm).is_none());
-    let commands = custody::surrender(&db, id, &Lost { has_diverged, ..lost.clone() });
-    if let Some(vm) = active.filter(|_| !commands.is_empty()) {
+    let db = node.fresh_db()?;
+    let commands = custody::surrender(&db, id, lost);
+    if let Some(vm) = db.vm_by_id(id).filter(|vm| edits::is_active(&db, vm) && !commands.is_empty()) {
         let _stopped_by_the_commands = node.control(&vm.name, "kill");
     }
-    // A failback may be completing.
+    // A takeover may be completing.
     node.order_unless_changed(&db, &[&custody::count_key(id)], commands).map(drop)
 }
 

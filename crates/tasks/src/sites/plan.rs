@@ -1,23 +1,26 @@
 //! Decides what a site failover does with each VM, and in which order.
 
-use super::custody::site_failovers;
+use super::custody::{lost, site_failovers};
 use super::map;
-use super::records::{Origin, VmRecord};
+use super::order::in_start_order;
+use super::records::{Handover, VmRecord};
 use super::roster::{self, Record};
 use crate::snapshots::replica_set::{ReplicaSet, place_of};
 use crate::snapshots::sets::{Inventory, Part};
 use crate::snapshots::store::Filter;
 use crate::{Backend, Result, names};
-use csv_api_client::model::{FailoverAction, FailoverStep, RosterVm};
+use csv_api_client::model::{FailoverAction, FailoverStep, Problem, ProblemKind, RosterVm, SiteFailover};
+use csv_api_client::text::rfc3339;
 use csv_cluster::db::{ClusterDb, GroupPolicy};
+use csv_cluster::groups::manager::GroupView;
 use csv_cluster::groups::site_watch::RENEW_EVERY_MS;
+use csv_types::snapshot::VmLabel;
 use csv_vm::references::References;
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 /// A site that has not reported for this long is down, or cannot reach this one. If it was down, its watch has lapsed by then.
-const SILENCE_MS: u64 = 2 * RENEW_EVERY_MS + 2000;
+pub const SILENCE_MS: u64 = 2 * RENEW_EVERY_MS + 2000;
 
 /// A VM that this cluster has replicas or a record of.
 #[derive(Debug, Clone)]
@@ -29,18 +32,84 @@ pub struct Candidate {
     record: Option<Record>,
 }
 
-/// Whether VMs may still run at their site.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Liveness {
-    /// None is to run there, or that site has been silent.
-    Gone,
-    /// Its next report is not overdue yet.
-    Unknown,
-    /// It has reported since, and these are to run there.
-    Running(Vec<String>),
+/// What is known of the site that has a VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Contact {
+    /// No other site has it.
+    Needless,
+    /// The next report of this cluster is not overdue.
+    Heard(Uuid),
+    Silent,
+    /// It sends no reports, so it would neither be asked nor learn of a failover.
+    Never,
+}
+
+/// False once a cluster's report is overdue. Only the time counts in which this one could have received it.
+#[must_use]
+pub fn is_heard(db: &ClusterDb, view: &GroupView, cluster: Uuid) -> bool {
+    let silent_ms = |at: u64| view.now_unix_ms.saturating_sub(at).min(view.quorum_age_ms.unwrap_or(u64::MAX));
+    roster::reported_unix_ms(db, cluster).is_some_and(|at| silent_ms(at) < SILENCE_MS)
 }
 
 impl Candidate {
+    fn newest(&self) -> Option<&VmLabel> {
+        self.replicas.last()?.vm()
+    }
+
+    #[must_use]
+    pub fn id(&self) -> Option<Uuid> {
+        self.record.as_ref().map(|record| record.id).or(self.newest().and_then(|vm| vm.id))
+    }
+
+    #[must_use]
+    pub fn contact(&self, db: &ClusterDb, view: &GroupView) -> Contact {
+        let cluster =
+            self.record.as_ref().map(|record| record.cluster).or(self.newest().and_then(|vm| vm.cluster));
+        let is_removed = self.record.as_ref().is_some_and(|record| record.removed_unix_ms.is_some());
+        match cluster {
+            _ if is_removed => Contact::Needless,
+            Some(own) if own == db.id && self.id().and_then(|id| lost(db, id)).is_none() => Contact::Needless,
+            Some(other) if is_heard(db, view, other) => Contact::Heard(other),
+            Some(other) if roster::reported_unix_ms(db, other).is_some() => Contact::Silent,
+            Some(_) | None => Contact::Never,
+        }
+    }
+
+    /// Refuses to start the VM from `replica`, unless `order` accepts what may follow.
+    pub fn check_consent(&self, replica: &ReplicaSet, contact: Contact, order: &SiteFailover) -> Result<()> {
+        let (taken_unix_ms, stopped) =
+            (replica.label().created_unix_ms, self.reported().and_then(|vm| vm.stopped_unix_ms));
+        let accepts_loss = order.accept_loss == Some(true) || order.snapshot.is_some();
+        let (detail, next) = match (contact, stopped.filter(|at| *at > taken_unix_ms && !accepts_loss)) {
+            _ if order.force == Some(true) || order.test == Some(true) => return Ok(()),
+            (Contact::Never, _) => (
+                "its site sends no reports here, so it may still be running there".to_owned(),
+                "Make sure that it is stopped there, and add --force.",
+            ),
+            (Contact::Silent, Some(at)) => (
+                format!("it ran until {}, but its replica is from {}", rfc3339(at), rfc3339(taken_unix_ms)),
+                "Start the other site to move it with all writes, or add --accept-loss.",
+            ),
+            (Contact::Needless | Contact::Heard(_) | Contact::Silent, _) => return Ok(()),
+        };
+        Err(Problem::new(ProblemKind::Conflict, detail, next))
+    }
+
+    /// The volumes that have its newest replica, by those at its site.
+    #[must_use]
+    pub fn volumes(&self) -> BTreeMap<String, String> {
+        let parts = self.replicas.last().into_iter().flat_map(|set| &set.parts);
+        parts
+            .rev()
+            .map(|part| {
+                (
+                    place_of(part.label()).map(|place| place.volume.clone()).unwrap_or_default(),
+                    part.volume.clone(),
+                )
+            })
+            .collect()
+    }
+
     #[must_use]
     pub fn reported(&self) -> Option<&RosterVm> {
         self.record.as_ref().map(|record| &record.vm)
@@ -60,12 +129,15 @@ impl Candidate {
         }
     }
 
+    /// A site that responds can also replace a copy here that it has reclaimed.
     #[must_use]
-    pub fn action(&self, db: &ClusterDb) -> FailoverAction {
-        let newest =
-            self.replicas.last().and_then(ReplicaSet::vm).and_then(|vm| Some((vm.id?, vm.site_failovers)));
-        let is_present =
-            newest.is_some_and(|(id, count)| db.vm_by_id(id).is_some() && count <= site_failovers(db, id));
+    pub fn action(&self, db: &ClusterDb, contact: Contact) -> FailoverAction {
+        let is_present = self.id().is_some_and(|id| {
+            let is_outdated = matches!(contact, Contact::Heard(_)) && lost(db, id).is_some();
+            db.vm_by_id(id).is_some()
+                && !is_outdated
+                && self.newest().and_then(|vm| vm.site_failovers) <= site_failovers(db, id)
+        });
         if is_present { FailoverAction::Present } else { self.reported_action() }
     }
 
@@ -79,11 +151,11 @@ impl Candidate {
     pub fn bridges(&self, db: &ClusterDb) -> BTreeSet<String> {
         let vm = self.replicas.last().and_then(ReplicaSet::vm).filter(|vm| vm.kind == names::MACHINE);
         let cards = vm.map(|vm| References::of_properties(&vm.properties).bridges).unwrap_or_default();
-        map::bridges(&map::of(db), &cards).into_values().collect()
+        map::cards(&map::for_copy(db, vm.and_then(|vm| vm.cluster)).bridges, &cards).into_values().collect()
     }
 
     #[must_use]
-    pub fn view(&self, db: &ClusterDb) -> FailoverStep {
+    pub fn view(&self, db: &ClusterDb, contact: Contact, refusal: Option<&Problem>) -> FailoverStep {
         let newest = self.replicas.last();
         let volumes = newest
             .iter()
@@ -91,7 +163,9 @@ impl Candidate {
             .filter_map(|part| Some(db.volumes.get(&part.volume)?.directory()));
         FailoverStep {
             vm: self.name.clone(),
-            action: self.action(db),
+            action: refusal.map_or(self.action(db, contact), |_| FailoverAction::Refused),
+            refusal: refusal.map(|problem| format!("{}. {}", problem.detail, problem.next)),
+            lossless: matches!(contact, Contact::Heard(_)),
             replica: newest.map(|set| set.label().name.clone()),
             replica_unix_ms: newest.map(|set| set.label().created_unix_ms),
             priority: self.reported().map(|vm| vm.priority),
@@ -103,31 +177,6 @@ impl Candidate {
     }
 }
 
-/// `asked` is the database at the time of the request, and `db` the present one.
-#[must_use]
-pub fn liveness(
-    chosen: &[Candidate],
-    (asked, db): (&ClusterDb, &ClusterDb),
-    waited_ms: u64,
-    now_unix_ms: u64,
-) -> Liveness {
-    let current =
-        chosen.iter().filter_map(|of| Record::of(db, of.record.as_ref()?.cluster, of.record.as_ref()?.id));
-    let online =
-        Vec::from_iter(current.filter(|record| record.vm.online && record.removed_unix_ms.is_none()));
-    let reported = |db, record: &Record| roster::reported_unix_ms(db, record.cluster);
-    let renewed = online.iter().filter(|record| reported(db, record) != reported(asked, record));
-    let running = Vec::from_iter(renewed.map(|record| record.vm.name.clone()));
-    let is_recent = |record: &Record| {
-        reported(db, record).is_some_and(|at| now_unix_ms.saturating_sub(at).max(waited_ms) < SILENCE_MS)
-    };
-    match (running.is_empty(), online.iter().any(is_recent)) {
-        (false, _) => Liveness::Running(running),
-        (true, true) => Liveness::Unknown,
-        (true, false) => Liveness::Gone,
-    }
-}
-
 /// The replicas of VMs on all volumes that are online, and the last state of those that have failed back.
 pub fn replicas(node: &dyn Backend, db: &ClusterDb, needed: Option<&str>) -> Result<Vec<Part>> {
     let (filter, needed) =
@@ -136,7 +185,8 @@ pub fn replicas(node: &dyn Backend, db: &ClusterDb, needed: Option<&str>) -> Res
     inventory.check_listed(&needed)?;
     inventory.check_online_listed(db, |_| needed.is_empty())?;
     let is_last_state = |part: &Part| {
-        let sent = part.label().vm.as_ref().and_then(|vm| Origin::of(db, vm.id?)?.sent);
+        let id = part.label().vm.as_ref().and_then(|vm| vm.id);
+        let sent = id.and_then(|id| Handover::of(db, id)).filter(|of| !of.is_failover).and_then(|of| of.sent);
         place_of(part.label()).is_some_and(|place| Some(place.set) == sent)
     };
     inventory
@@ -147,11 +197,10 @@ pub fn replicas(node: &dyn Backend, db: &ClusterDb, needed: Option<&str>) -> Res
 
 /// Returns the VMs in start order. With `volume`, those whose replicas are all elsewhere are left out.
 #[must_use]
-pub fn candidates(replicas: Vec<Part>, records: Vec<Record>, volume: Option<&str>) -> Vec<Candidate> {
+pub fn candidates(replicas: Vec<Part>, records: &[Record], volume: Option<&str>) -> Vec<Candidate> {
     let mut by_id = BTreeMap::<(Option<Uuid>, String), Vec<Part>>::new();
     for part in replicas {
-        let is_usable =
-            |vm: &&csv_types::snapshot::VmLabel| vm.part.as_ref().is_none_or(|place| !place.is_mixed);
+        let is_usable = |vm: &&VmLabel| vm.part.as_ref().is_none_or(|place| !place.is_mixed);
         let Some(vm) = part.label().vm.as_ref().filter(is_usable) else { continue };
         by_id
             .entry((vm.id, if vm.id.is_some() { String::new() } else { vm.name.clone() }))
@@ -168,8 +217,6 @@ pub fn candidates(replicas: Vec<Part>, records: Vec<Record>, volume: Option<&str
         replicas: Vec::new(),
         record: Some(record.clone()),
     }));
-    let mut records =
-        BTreeMap::from_iter(records.into_iter().map(|record| ((record.cluster, record.id), record)));
     for (sets, volume) in series.iter_mut().filter_map(|sets| Some((sets, volume?))) {
         sets.retain(|set| set.on(volume).is_some());
         // A copy of the same files elsewhere is not used.
@@ -181,8 +228,12 @@ pub fn candidates(replicas: Vec<Part>, records: Vec<Record>, volume: Option<&str
     });
     let named = BTreeMap::from_iter(series.into_iter().filter_map(|replicas| {
         let name = replicas.last()?.vm()?.name.clone();
-        let received = replicas.iter().rfind(|set| set.label().is_received).and_then(ReplicaSet::vm);
-        let record = received.and_then(|vm| records.remove(&vm.cluster.zip(vm.id)?));
+        let (last, vm) = (replicas.last()?.label(), replicas.last()?.vm()?);
+        // The last state of a failback does not show which cluster has got the VM.
+        let of_vm = records
+            .iter()
+            .filter(|of| Some(of.id) == vm.id && (Some(of.cluster) == vm.cluster || !last.is_received));
+        let record = of_vm.max_by_key(|of| of.vm.site_failovers).cloned();
         Some((name.clone(), Candidate { name, replicas, record }))
     }));
     let default = GroupPolicy::default().priority;
@@ -190,39 +241,11 @@ pub fn candidates(replicas: Vec<Part>, records: Vec<Record>, volume: Option<&str
     in_start_order(all, |of| (&of.name, of.reported().map_or(default, |vm| vm.priority), of.start_after()))
 }
 
-/// Gives the `chosen` VMs their `present` replicas. What their site had reported when they were chosen still applies.
-pub fn take_replicas(chosen: &mut [Candidate], present: Vec<Candidate>) {
-    let id = |of: &Candidate| of.replicas.last()?.vm()?.id;
-    let mut present = BTreeMap::from_iter(present.into_iter().filter_map(|of| Some((id(&of)?, of.replicas))));
-    for vm in chosen {
-        if let Some(replicas) = id(vm).and_then(|id| present.remove(&id)) {
-            vm.replicas = replicas;
-        }
-    }
-}
-
-/// Each comes after those that it waits for, and otherwise the higher priority comes first. `policy` returns a VM's name, its priority
-/// and those that it waits for.
-pub fn in_start_order<T>(mut waiting: Vec<T>, policy: impl Fn(&T) -> (&String, u32, &[String])) -> Vec<T> {
-    waiting.sort_by_key(|of| Reverse(policy(of).1));
-    let (mut ordered, mut left) =
-        (Vec::new(), BTreeSet::from_iter(waiting.iter().map(|of| policy(of).0.clone())));
-    while !waiting.is_empty() {
-        let is_ready = |of: &T| !policy(of).2.iter().any(|other| left.contains(other));
-        // Records of different clusters can form a cycle.
-        let next = waiting.remove(waiting.iter().position(is_ready).unwrap_or(0));
-        left.remove(policy(&next).0);
-        ordered.push(next);
-    }
-    ordered
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::snapshots::sets::tests::part;
     use FailoverAction::{Create, NoReplica, Removed, Start};
-    use csv_types::snapshot::VmLabel;
 
     const CLUSTER: Uuid = Uuid::from_u128(100);
 
@@ -244,7 +267,7 @@ mod tests {
     fn only_what_ran_is_started_and_in_its_order() {
         let names = ["web", "db", "template", "retired", "manual", "by-hand", "foreign"];
         let received = (1..).zip(names).map(|(id, name)| replica(id, name)).collect();
-        let records = vec![
+        let records = [
             record(1, "web", true, 3000, &["db"]),
             record(2, "db", true, 1000, &[]),
             record(3, "template", false, 2500, &[]),
@@ -254,7 +277,7 @@ mod tests {
             record(8, "new", true, 2300, &[]),
             Record { removed_unix_ms: Some(1), ..record(9, "gone", true, 2000, &[]) },
         ];
-        let plan = candidates(received, records, Some("V"));
+        let plan = candidates(received, &records, Some("V"));
         assert_eq!(
             Vec::from_iter(plan.iter().map(|of| (of.name.as_str(), of.reported_action()))),
             [
@@ -270,57 +293,57 @@ mod tests {
         );
     }
 
-    #[test]
-    fn a_site_counts_as_gone_only_when_its_report_is_overdue() {
+    /// The contact with the site of a VM whose replica is from 500, and whether a failover with `order` accepts it.
+    fn consent(
+        report: Option<Option<u64>>,
+        (now_unix_ms, quorum_age_ms): (u64, u64),
+        order: &SiteFailover,
+    ) -> (Contact, bool) {
         let mut bed = csv_node_tools::testbed::Bed::nodes(1);
-        let mut report = |online, now_unix_ms| {
-            let vm = RosterVm { id: Uuid::from_u128(1).to_string(), ..record(1, "a", online, 1, &[]).vm };
+        for stopped_unix_ms in report.into_iter() {
+            let vm = RosterVm { id: Uuid::from_u128(1).to_string(), stopped_unix_ms, ..RosterVm::default() };
             let roster = csv_api_client::model::SiteRoster {
-                name: "a".into(),
                 cluster: CLUSTER.to_string(),
                 vms: vec![vm],
+                ..Default::default()
             };
-            roster::accept(&bed.db, roster, now_unix_ms, |_| true)
+            roster::accept(&bed.db, roster, 1000, |_| true)
                 .unwrap()
                 .into_iter()
                 .for_each(|command| _ = bed.ok(command));
-            bed.db.clone()
-        };
-        let (asked, alive, stopped) = (report(true, 1000), report(true, 2000), report(false, 3000));
-        let chosen = candidates(vec![replica(1, "a")], Record::all(&asked), None);
-        let found = |db, waited_ms, now_unix_ms| liveness(&chosen, (&asked, db), waited_ms, now_unix_ms);
-        assert_eq!(
-            [found(&asked, 0, 999 + SILENCE_MS), found(&asked, 0, 1000 + SILENCE_MS)],
-            [Liveness::Unknown, Liveness::Gone]
-        );
-        assert_eq!(found(&asked, SILENCE_MS, 0), Liveness::Gone, "the clock was set back");
-        assert_eq!(
-            [found(&alive, 0, 2000), found(&stopped, 0, 3000)],
-            [Liveness::Running(vec!["a".into()]), Liveness::Gone]
-        );
+        }
+        let mut part = replica(1, "a");
+        part.snapshot.label.created_unix_ms = 500;
+        let vm = candidates(vec![part], &Record::all(&bed.db), None).remove(0);
+        let contact =
+            vm.contact(&bed.db, &GroupView { now_unix_ms, quorum_age_ms: Some(quorum_age_ms), ..bed.view() });
+        (contact, vm.check_consent(&vm.replicas[0], contact, order).is_ok())
     }
 
     #[test]
-    fn a_replica_that_arrives_later_is_used_but_not_that_of_a_namesake() {
-        let newer = |id, name| {
-            let mut part = replica(id, name);
-            part.snapshot.label.name = "newer".into();
-            part
-        };
-        let mut chosen =
-            candidates(vec![replica(1, "a"), replica(2, "b")], vec![record(1, "a", true, 9000, &[])], None);
-        take_replicas(
-            &mut chosen,
-            candidates(vec![newer(1, "a"), newer(3, "b")], vec![record(1, "a", false, 1, &[])], None),
-        );
-        let found = chosen.iter().map(|of| (of.replicas[0].label().name.as_str(), of.reported_action()));
-        assert_eq!(Vec::from_iter(found), [("newer", Start), ("b", Start)]);
+    fn a_site_is_silent_only_when_its_report_could_have_arrived() {
+        let contact = |times| consent(Some(None), times, &SiteFailover::default()).0;
+        let times = [(999 + SILENCE_MS, u64::MAX), (1000 + SILENCE_MS, u64::MAX), (u64::MAX, SILENCE_MS - 1)];
+        assert_eq!(times.map(contact), [Contact::Heard(CLUSTER), Contact::Silent, Contact::Heard(CLUSTER)]);
+    }
+
+    #[test]
+    fn a_known_loss_and_an_unknown_site_need_consent() {
+        let plain = SiteFailover::default();
+        let orders = [
+            plain.clone(),
+            SiteFailover { accept_loss: Some(true), ..plain.clone() },
+            SiteFailover { force: Some(true), ..plain },
+        ];
+        let accepted = |report| orders.each_ref().map(|order| consent(report, (u64::MAX, u64::MAX), order).1);
+        assert_eq!([Some(None), Some(Some(500))].map(accepted), [[true; 3]; 2]);
+        assert_eq!([Some(Some(501)), None].map(accepted), [[false, true, true], [false, false, true]]);
     }
 
     #[test]
     fn a_cycle_loses_no_vm() {
-        let records = vec![record(1, "a", true, 1, &["b"]), record(2, "b", true, 2, &["a"])];
-        let plan = candidates(vec![replica(1, "a"), replica(2, "b")], records, None);
+        let records = [record(1, "a", true, 1, &["b"]), record(2, "b", true, 2, &["a"])];
+        let plan = candidates(vec![replica(1, "a"), replica(2, "b")], &records, None);
         assert_eq!(Vec::from_iter(plan.iter().map(|of| of.name.as_str())), ["b", "a"]);
     }
 }

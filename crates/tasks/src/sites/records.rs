@@ -1,8 +1,9 @@
-//! What a cluster records about each VM that has moved between sites. These are stored formats of feature level 11.
+//! What a cluster records about each VM that has moved between sites. These are stored formats.
 
 use crate::snapshots::schedule::load;
 use csv_api_client::model::SiteMap;
 use csv_cluster::db::{ClusterDb, Command};
+use csv_file_helper::files::OwnFile;
 use csv_types::snapshot::Key;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -14,17 +15,22 @@ pub trait VmRecord: Serialize + DeserializeOwned {
     const KEY: &'static str;
 
     #[must_use]
+    fn key(vm: Uuid) -> String {
+        format!("{}{vm}", Self::KEY)
+    }
+
+    #[must_use]
     fn of(db: &ClusterDb, vm: Uuid) -> Option<Self> {
-        load(db, &format!("{}{vm}", Self::KEY))
+        load(db, &Self::key(vm))
     }
 
     fn stored(&self, vm: Uuid) -> Command {
-        Command::Property { key: format!("{}{vm}", Self::KEY), value: serde_json::to_string(self).ok() }
+        Command::Property { key: Self::key(vm), value: serde_json::to_string(self).ok() }
     }
 
     #[must_use]
     fn removed(vm: Uuid) -> Command {
-        Command::Property { key: format!("{}{vm}", Self::KEY), value: None }
+        Command::Property { key: Self::key(vm), value: None }
     }
 }
 
@@ -33,16 +39,32 @@ pub trait VmRecord: Serialize + DeserializeOwned {
 pub struct Lost {
     pub site: String,
     pub site_failovers: u32,
-    /// It was running here when this cluster heard of that, or has run while that site could not be reached.
+    /// That site has said so itself.
     #[serde(default)]
-    pub has_diverged: bool,
+    pub is_confirmed: bool,
+    /// It has removed the VM since.
+    #[serde(default)]
+    pub is_removed: bool,
 }
 
 impl Lost {
+    /// As that site has reported it.
     #[must_use]
     pub fn to(site: &str, site_failovers: u32) -> Lost {
-        Lost { site: site.to_owned(), site_failovers, has_diverged: false }
+        Lost { site: site.to_owned(), site_failovers, is_confirmed: true, is_removed: false }
     }
+}
+
+/// How far this cluster has come with handing the VM over. A takeover here resets it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Handover {
+    /// It was running, and was stopped for this.
+    pub was_online: bool,
+    /// The set of snapshots with its last state, once the other site has them.
+    pub sent: Option<Uuid>,
+    /// The copy here stays.
+    #[serde(default)]
+    pub is_failover: bool,
 }
 
 /// The VM has failed over to this cluster. The record ends when its first site replicates it here again.
@@ -56,10 +78,6 @@ pub struct Origin {
     /// The copies that the failover has made for it.
     #[serde(default)]
     pub backing_files: Vec<PathBuf>,
-    /// A failback has stopped it.
-    pub was_online: bool,
-    /// The set of snapshots with its last state, once the first site has them.
-    pub sent: Option<Uuid>,
 }
 
 /// A file here, and its volume at the first site.
@@ -73,14 +91,15 @@ pub struct Home {
     pub first_path: Option<String>,
 }
 
-/// This cluster has taken the VM back.
+/// The last time that this cluster has taken the VM over.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Returned {
+pub struct Arrival {
     /// The replicas that its disks are from.
     pub set: Uuid,
-    /// They are the base of its next replication.
-    pub has_replicas: bool,
-    /// The undo snapshot that was held, because the VM had diverged.
+    /// Its name then.
+    #[serde(default)]
+    pub name: Option<String>,
+    /// The undo snapshot that was held, because it has writes that were never replicated.
     #[serde(default)]
     pub held: Option<String>,
 }
@@ -89,6 +108,18 @@ pub struct Returned {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct TestVm {
     pub backing_files: Vec<PathBuf>,
+    /// The disks that the test has created. Level 11 recorded none.
+    #[serde(default)]
+    pub files: Vec<OwnFile>,
+}
+
+impl VmRecord for Handover {
+    const KEY: &'static str = "site-handover.";
+
+    /// Level 11 kept the same fields in the [`Origin`].
+    fn of(db: &ClusterDb, vm: Uuid) -> Option<Handover> {
+        [Handover::KEY, Origin::KEY].into_iter().find_map(|key| load(db, &format!("{key}{vm}")))
+    }
 }
 
 impl VmRecord for Lost {
@@ -99,7 +130,7 @@ impl VmRecord for Origin {
     const KEY: &'static str = "site-origin.";
 }
 
-impl VmRecord for Returned {
+impl VmRecord for Arrival {
     const KEY: &'static str = "site-return.";
 }
 
@@ -138,14 +169,18 @@ mod tests {
             (
                 "site-origin.",
                 format!(
-                    r#"{{"files":[{files}],"back":{{"bridges":{{}},"paths":{{}}}},"held":[["R",{{"name":"s","id":"{id}"}}]],"was_online":false,"sent":null}}"#
+                    r#"{{"files":[{files}],"back":{{"bridges":{{}},"paths":{{}}}},"held":[["R",{{"name":"s","id":"{id}"}}]],"was_online":true,"sent":"{id}"}}"#
                 ),
             ),
         ] {
             db.properties.insert(format!("{key}{id}"), value);
         }
         assert!(
-            Lost::of(&db, id).is_some() && Returned::of(&db, id).is_some() && TestVm::of(&db, id).is_some()
+            Lost::of(&db, id).is_some() && Arrival::of(&db, id).is_some() && TestVm::of(&db, id).is_some()
+        );
+        assert_eq!(
+            Handover::of(&db, id),
+            Some(Handover { was_online: true, sent: Some(id), is_failover: false })
         );
         let origin = Origin::of(&db, id).unwrap();
         let found = [("S", "a.img"), ("R", "c.img"), ("R", "new.img")]

@@ -2,17 +2,12 @@
 //!
 //! A roster and its reply are complete, so they can be lost or repeated. One that arrives late is corrected by the next.
 
-use super::records::Lost;
-use super::roster;
-use crate::snapshots::schedule::{IN_USE_KEY, Plan, load};
-use crate::worker::SHORT_LIMIT_S;
+use super::{guards, map, roster};
+use crate::snapshots::schedule::IN_USE_KEY;
 use crate::{Backend, Result};
-use csv_api_client::model::{SiteRoster, TakenVms};
+use csv_api_client::model::{SiteRequest, SiteRoster, TakenVms};
 use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL};
-use csv_cluster::groups::site_watch::{
-    self, GUARD_KEY, RENEW_EVERY_MS, WATCH_KEY, Watch, guard_key, watch_key,
-};
-use csv_file_helper::replication::Destination;
+use csv_cluster::groups::site_watch::{RENEW_EVERY_MS, Watch, watch_key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -21,6 +16,8 @@ use std::time::{Duration, Instant};
 const POLL: Duration = Duration::from_secs(1);
 const REPEAT: Duration = Duration::from_millis(RENEW_EVERY_MS);
 const RETRY: Duration = Duration::from_secs(5);
+/// For the reports that a command waits for.
+const URGENT_LIMIT_S: u32 = 10;
 const COMMANDS_PER_COMMIT: usize = 64;
 
 /// The last attempt for one site. Each has its own thread, so that one that hangs delays no other.
@@ -28,7 +25,7 @@ const COMMANDS_PER_COMMIT: usize = 64;
 struct Attempt {
     roster: SiteRoster,
     next_at: Option<Instant>,
-    thread: Option<JoinHandle<Result<()>>>,
+    thread: Option<JoinHandle<Result<Vec<SiteRequest>>>>,
     has_failed: bool,
 }
 
@@ -37,53 +34,10 @@ struct Duties {
     db: Arc<ClusterDb>,
     hosts: BTreeSet<String>,
     roster: SiteRoster,
-    /// Make the records of the guards and watches match the schedules.
-    commands: Vec<Command>,
 }
 
-/// The host to which a schedule replicates VMs.
-fn second_site(plan: &Plan) -> Option<String> {
-    let spec = &plan.definition.spec;
-    let to = spec.replicate_to.as_ref().filter(|_| spec.vm.is_some() || spec.has_members())?;
-    to.parse::<Destination>().ok()?.host
-}
-
-/// The command that guards a VM before its first replica is sent. This site may be lost before the leader's next look.
-pub(crate) fn guarding(db: &ClusterDb, member: &Plan) -> Option<Command> {
-    let key = guard_key(member.definition.vm_id.filter(|_| db.feature_level >= FLEET_LEVEL)?);
-    let mut hosts: BTreeSet<String> = load(db, &key).unwrap_or_default();
-    hosts
-        .insert(second_site(member)?)
-        .then(|| Command::Property { key, value: serde_json::to_string(&hosts).ok() })
-}
-
-impl Duties {
-    fn of(db: Arc<ClusterDb>) -> Duties {
-        let (mut hosts, mut guards) = (BTreeSet::new(), BTreeMap::<String, BTreeSet<String>>::new());
-        for plan in Plan::all(&db) {
-            let Some(host) = second_site(&plan) else { continue };
-            let members = plan.members(&db, None).into_iter();
-            let replicated =
-                members.filter(|member| member.replica.base.is_some() || member.replica.sending.is_some());
-            for id in replicated.filter_map(|member| member.definition.vm_id) {
-                guards.entry(guard_key(id)).or_default().insert(host.clone());
-            }
-            hosts.insert(host);
-        }
-        let watches = BTreeSet::from_iter(hosts.iter().map(|host| watch_key(&db, host)));
-        let stored = db.properties_with(GUARD_KEY).chain(db.properties_with(WATCH_KEY)).map(|(key, _)| key);
-        let stale = stored
-            .filter(|key| !guards.contains_key(*key) && !watches.contains(*key))
-            .map(|key| (key.clone(), None));
-        let wanted = guards.iter().map(|(key, hosts)| (key.clone(), serde_json::to_string(hosts).ok()));
-        let changed = wanted.chain(stale).filter(|(key, value)| db.properties.get(key) != value.as_ref());
-        let commands = changed.map(|(key, value)| Command::Property { key, value }).collect();
-        let roster = if hosts.is_empty() { SiteRoster::default() } else { roster::of(&db) };
-        Duties { db, hosts, roster, commands }
-    }
-}
-
-pub fn run(node: &Arc<dyn Backend>) -> ! {
+/// `hand_over` gets the host and each of its requests, again with every reply until the request has ended.
+pub fn run(node: &Arc<dyn Backend>, hand_over: impl Fn(&str, SiteRequest)) -> ! {
     let (mut attempts, mut known) = (BTreeMap::<String, Attempt>::new(), None::<Duties>);
     loop {
         std::thread::sleep(POLL);
@@ -93,75 +47,92 @@ pub fn run(node: &Arc<dyn Backend>) -> ! {
                     && status.leader.as_ref() == Some(&status.node)
                     && status.feature_level >= FLEET_LEVEL
             });
-        let Some(db) = leads.then(|| node.db().ok()).flatten() else {
+        let Some((db, view)) = leads.then(|| node.db().ok().zip(node.view().ok())).flatten() else {
             (attempts, known) = Default::default();
             continue;
         };
         known.take_if(|duties| !Arc::ptr_eq(&duties.db, &db));
-        let Duties { db, hosts, roster, commands } = &*known.get_or_insert_with(|| Duties::of(db));
-        let _retried = commands
-            .chunks(COMMANDS_PER_COMMIT)
-            .try_for_each(|some| node.order_all(db, some.to_vec()).map(drop));
+        let Duties { db, hosts, roster } = &*known.get_or_insert_with(|| {
+            let _retried =
+                node.order_all(&db, guards::pruning(&db).into_iter().take(COMMANDS_PER_COMMIT).collect());
+            let hosts = guards::hosts(&db);
+            let roster =
+                if hosts.is_empty() { SiteRoster::default() } else { roster::of(&db, view.now_unix_ms) };
+            Duties { db, hosts, roster }
+        });
         attempts.retain(|host, _| hosts.contains(host));
+        for Watch { host, .. } in guards::watches(db).filter(|watch| !hosts.contains(&watch.host)) {
+            take_leave(node, db, host);
+        }
         for host in hosts {
             let attempt = attempts.entry(host.clone()).or_default();
-            attempt.poll(node, host, roster);
-            let _retried = renew_unanswered(&**node, db, host, attempt.has_failed);
+            let watch = Watch::of(db, host).unwrap_or(Watch { host: host.clone(), ..Watch::default() });
+            attempt.collect(&**node, host).into_iter().for_each(|request| hand_over(host, request));
+            let renewed = watch.renewed(db, &view, attempt.has_failed);
+            let _retried = renewed.map(|new| node.replace(db, &watch_key(db, host), &new));
+            attempt.begin(node, &watch, roster);
         }
     }
 }
 
-/// Renews a watch that no response has renewed, unless the cluster still has to wait for one.
-fn renew_unanswered(node: &dyn Backend, db: &ClusterDb, host: &str, has_failed: bool) -> Result<()> {
-    let (view, old) = (node.view()?, Watch::of(db, host).unwrap_or_default());
-    let has_lapsed = !old.is_current(db, &view);
-    let is_due = match has_lapsed {
-        true => has_failed && !site_watch::has_just_returned(&view),
-        false => view.now_unix_ms.abs_diff(old.unix_ms) > RENEW_EVERY_MS + RENEW_EVERY_MS / 5,
-    };
-    let is_unanswered =
-        old.is_unanswered || has_lapsed && db.properties_with(GUARD_KEY).next().is_some() && old.unix_ms > 0;
-    let silent_since_unix_ms = old.silent_since_unix_ms.or(Some(old.unix_ms));
-    let new = Watch { host: host.to_owned(), unix_ms: view.now_unix_ms, is_unanswered, silent_since_unix_ms };
-    if is_due { node.replace(db, &watch_key(db, host), &new).map(drop) } else { Ok(()) }
+/// Tells a site once that none of the VMs is left of which it has replicas.
+fn take_leave(node: &Arc<dyn Backend>, db: &ClusterDb, host: String) {
+    let (key, roster) = (watch_key(db, &host), SiteRoster { vms: Vec::new(), ..roster::of(db, 0) });
+    // A new guard does not change the watch, but the next look adds that again.
+    if node.order(Command::Property { key, value: None }).is_ok() {
+        let node = node.clone();
+        let _only_once = std::thread::Builder::new()
+            .name("roster".into())
+            .spawn(move || exchange(&*node, &host, &roster, URGENT_LIMIT_S));
+    }
 }
 
-/// The watch is renewed last, because that lets the remaining VMs start.
-fn exchange(node: &dyn Backend, host: &str, roster: &SiteRoster) -> Result<()> {
-    let TakenVms { site_failovers } = super::post(node, (host, "/v1/site-rosters"), roster, SHORT_LIMIT_S)?;
-    let db = node.fresh_db()?;
-    let taken = site_failovers.into_iter().filter_map(|(id, count)| Some((id.parse().ok()?, count)));
-    for (id, site_failovers) in taken {
-        super::give_up(node, id, &Lost::to(host, site_failovers))?;
-    }
+/// Reports the VMs as `db` has them, for a command that must not return before that site knows.
+pub fn report_now(node: &dyn Backend, host: &str, db: &ClusterDb) -> Result<()> {
+    exchange(node, host, &roster::of(db, node.view()?.now_unix_ms), URGENT_LIMIT_S).map(drop)
+}
+
+/// The watch is renewed last, because that lets the remaining VMs start. It gets the time of the request, since a reply may be late.
+fn exchange(node: &dyn Backend, host: &str, roster: &SiteRoster, limit_s: u32) -> Result<Vec<SiteRequest>> {
     let watch = Watch { host: host.to_owned(), unix_ms: node.view()?.now_unix_ms, ..Watch::default() };
-    node.store(&watch_key(&db, host), &watch).map(drop)
+    let reply: TakenVms = super::post(node, (host, "/v1/site-rosters"), roster, limit_s)?;
+    let db = node.fresh_db()?;
+    roster::taken(&reply, host).iter().try_for_each(|(id, lost)| super::give_up(node, *id, lost))?;
+    let map = reply.cluster.parse().ok().and_then(|cluster| node.to_store(&map::key_of(cluster), &reply.map));
+    let renewal = Watch::of(&db, host).and_then(|_| node.to_store(&watch_key(&db, host), &watch));
+    node.order_all(&db, map.into_iter().chain(renewal).collect()).map(|_| reply.requests)
 }
 
 impl Attempt {
-    fn poll(&mut self, node: &Arc<dyn Backend>, host: &str, roster: &SiteRoster) {
-        if let Some(Ok(outcome)) = self.thread.take_if(|thread| thread.is_finished()).map(JoinHandle::join) {
-            if let (Err(problem), false) = (&outcome, self.has_failed) {
-                let why = &problem.detail;
-                node.event(
-                    "snapshot-failed",
-                    format!("the states of the VMs were not sent to {host}, and will be retried: {why}"),
-                );
-            }
-            self.has_failed = outcome.is_err();
-            self.next_at = self.next_at.filter(|_| !self.has_failed).or(Some(Instant::now() + RETRY));
+    /// The requests in the reply, if the attempt has just ended.
+    fn collect(&mut self, node: &dyn Backend, host: &str) -> Vec<SiteRequest> {
+        let Some(Ok(outcome)) = self.thread.take_if(|thread| thread.is_finished()).map(JoinHandle::join)
+        else {
+            return Vec::new();
+        };
+        if let (Err(problem), false) = (&outcome, self.has_failed) {
+            let text = format!(
+                "the states of the VMs were not sent to {host}, and will be retried: {}",
+                problem.detail
+            );
+            node.event("snapshot-failed", text);
         }
-        let is_due =
-            self.next_at.is_none_or(|at| Instant::now() >= at) || !self.has_failed && self.roster != *roster;
-        if self.thread.is_some() || !is_due {
+        self.has_failed = outcome.is_err();
+        self.next_at = self.next_at.filter(|_| !self.has_failed).or(Some(Instant::now() + RETRY));
+        outcome.unwrap_or_default()
+    }
+
+    fn begin(&mut self, node: &Arc<dyn Backend>, watch: &Watch, roster: &SiteRoster) {
+        let has_news = !self.has_failed && (self.roster != *roster || watch.is_holding);
+        if self.thread.is_some() || !has_news && self.next_at.is_some_and(|at| Instant::now() < at) {
             return;
         }
         self.roster.clone_from(roster);
-        let (node, host, roster) = (node.clone(), host.to_owned(), roster.clone());
+        let (node, host, roster) = (node.clone(), watch.host.clone(), roster.clone());
         self.next_at = Some(Instant::now() + REPEAT - POLL);
         self.thread = std::thread::Builder::new()
             .name("roster".into())
-            .spawn(move || exchange(&*node, &host, &roster))
+            .spawn(move || exchange(&*node, &host, &roster, crate::worker::SHORT_LIMIT_S))
             .ok();
     }
 }

@@ -1,9 +1,11 @@
 //! The list of its VMs that a cluster sends to its second site, and the records that the second site keeps of it. Nothing here does I/O.
 
 use super::custody::{lost, site_failovers, taking_over};
+use super::order::Unmet;
 use super::records::{Lost, Origin, TestVm, VmRecord};
+use super::{map, requests};
 use crate::Result;
-use crate::edits::is_wanted;
+use crate::edits::{is_active, is_wanted};
 use crate::names::{self, uuid};
 use crate::snapshots::schedule::load;
 use csv_api_client::model::{RosterVm, SiteRoster, TakenVms};
@@ -27,9 +29,26 @@ pub struct Record {
     pub removed_unix_ms: Option<u64>,
 }
 
+/// A cluster that reports here.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Peer {
+    pub name: String,
+    pub takes_requests: bool,
+}
+
+const PEER_KEY: &str = "site-peer.";
+
+impl Peer {
+    #[must_use]
+    pub fn of(db: &ClusterDb, cluster: Uuid) -> Option<Peer> {
+        load(db, &format!("{PEER_KEY}{cluster}"))
+    }
+}
+
 /// This cluster's VMs. One that is being rebooted counts as running.
 #[must_use]
-pub fn of(db: &ClusterDb) -> SiteRoster {
+pub fn of(db: &ClusterDb, now_unix_ms: u64) -> SiteRoster {
+    let is_shutting_down = db.nodes.values().any(|node| node.stops_with_all && node.stands());
     let claims = db.operations.running.values().flat_map(|task| &task.stage.claims);
     let restarting = Vec::from_iter(claims.filter(|claim| matches!(claim, Claim::Restart(_))));
     let mut by_group = BTreeMap::<&str, Vec<&String>>::new();
@@ -37,39 +56,62 @@ pub fn of(db: &ClusterDb) -> SiteRoster {
     let entry = |vm: &Resource| {
         let group = db.groups.get(&vm.group).filter(|_| TestVm::of(db, db.vm_id(vm)).is_none())?;
         let earlier = group.policy.start_after.iter().filter_map(|name| by_group.get(name.as_str()));
+        let online = is_wanted(db, vm) || restarting.contains(&&Claim::Restart(vm.name.clone()));
+        let unmet = Unmet::of(db, db.vm_id(vm)).unwrap_or_default().0;
+        let stopped_unix_ms = if is_active(db, vm) { now_unix_ms } else { vm.status.since_unix_ms };
         Some(RosterVm {
             id: db.vm_id(vm).to_string(),
             name: vm.name.clone(),
-            online: is_wanted(db, vm) || restarting.contains(&&Claim::Restart(vm.name.clone())),
+            online,
             priority: group.policy.priority,
-            start_after: earlier.flatten().map(|name| (*name).clone()).collect(),
+            start_after: earlier.flatten().map(|name| (*name).clone()).chain(unmet).collect(),
             start_after_delay_ms: Some(group.policy.start_after_delay_ms).filter(|ms| *ms > 0),
             start_after_agent_ms: Some(group.policy.start_after_agent_ms).filter(|ms| *ms > 0),
             site_failovers: site_failovers(db, db.vm_id(vm)),
+            stopped_unix_ms: (!online || is_shutting_down).then_some(stopped_unix_ms),
         })
     };
     SiteRoster {
         cluster: db.id.to_string(),
         name: db.name.clone(),
         vms: names::machines(db).filter_map(entry).collect(),
+        takes_requests: true,
     }
 }
 
-/// The VMs of a roster that this cluster has taken over since.
+/// The reply to a roster.
 #[must_use]
-pub fn taken(db: &ClusterDb, roster: &SiteRoster) -> TakenVms {
+pub fn reply(db: &ClusterDb, roster: &SiteRoster) -> TakenVms {
     let count =
         |vm: &RosterVm| site_failovers(db, vm.id.parse().ok()?).filter(|own| Some(*own) > vm.site_failovers);
+    let taken = BTreeMap::from_iter(roster.vms.iter().filter_map(|vm| Some((vm.id.clone(), count(vm)?))));
+    let present = names::vms_by_id(db);
+    // A VM that was handed on is not lost to its owner.
+    let is_removed =
+        |id: &&String| !present.contains_key(*id) && id.parse().is_ok_and(|id| lost(db, id).is_none());
     TakenVms {
-        site_failovers: roster.vms.iter().filter_map(|vm| Some((vm.id.clone(), count(vm)?))).collect(),
+        removed: taken.keys().filter(is_removed).cloned().collect(),
+        site_failovers: taken,
+        cluster: db.id.to_string(),
+        map: map::of(db),
+        requests: roster.cluster.parse().map(|cluster| requests::pending(db, cluster)).unwrap_or_default(),
     }
 }
 
-/// The VMs that had failed over to this cluster, and that the roster's cluster has taken over since.
+/// The VMs that the cluster at `host` has taken over, according to its reply.
+#[must_use]
+pub fn taken(reply: &TakenVms, host: &str) -> Vec<(Uuid, Lost)> {
+    let news = |(id, count): (&String, &u32)| {
+        Some((id.parse().ok()?, Lost { is_removed: reply.removed.contains(id), ..Lost::to(host, *count) }))
+    };
+    reply.site_failovers.iter().filter_map(news).collect()
+}
+
+/// The VMs that the roster's cluster has taken over since this one did.
 #[must_use]
 pub fn reclaimed(db: &ClusterDb, roster: &SiteRoster) -> Vec<(Uuid, Lost)> {
     let news = |vm: &RosterVm| {
-        let id = vm.id.parse().ok().filter(|id| Origin::of(db, *id).is_some())?;
+        let id = vm.id.parse().ok()?;
         let count = vm.site_failovers.filter(|count| Some(*count) > site_failovers(db, id))?;
         Some((id, Lost::to(&roster.name, count)))
     };
@@ -86,21 +128,18 @@ pub fn tie_breaks(db: &ClusterDb, roster: &SiteRoster) -> Vec<Command> {
             && lost(db, id).is_none();
         is_held.then(|| taking_over(db, id, None))
     };
-    roster.vms.iter().filter_map(tied).collect()
+    roster.vms.iter().filter_map(tied).flatten().collect()
 }
 
 /// When a cluster last reported, by this cluster's clock.
-pub(super) fn reported_unix_ms(db: &ClusterDb, cluster: Uuid) -> Option<u64> {
+#[must_use]
+pub fn reported_unix_ms(db: &ClusterDb, cluster: Uuid) -> Option<u64> {
     load(db, &format!("{REPORT_KEY}{cluster}"))
 }
 
 impl Record {
     fn key(db: &ClusterDb, cluster: Uuid, id: Uuid) -> String {
         format!("{VM_KEY}{}", db.adopted_id(&format!("{cluster}/{id}")))
-    }
-
-    pub(super) fn of(db: &ClusterDb, cluster: Uuid, id: Uuid) -> Option<Record> {
-        load(db, &Record::key(db, cluster, id))
     }
 
     #[must_use]
@@ -122,7 +161,8 @@ pub fn accept(
     now_unix_ms: u64,
     has_replica: impl Fn(Uuid) -> bool,
 ) -> Result<Vec<Command>> {
-    let cluster = uuid(&roster.cluster)?;
+    let (cluster, peer) =
+        (uuid(&roster.cluster)?, Peer { name: roster.name, takes_requests: roster.takes_requests });
     let listed = |vm: RosterVm| Ok(Record { cluster, id: uuid(&vm.id)?, vm, removed_unix_ms: None });
     let listed = roster.vms.into_iter().map(listed).collect::<Result<Vec<Record>>>()?;
     let ids = BTreeSet::from_iter(listed.iter().map(|record| record.id));
@@ -139,6 +179,7 @@ pub fn accept(
         (Record::key(db, record.cluster, record.id), serde_json::to_string(&record).ok().filter(|_| is_kept))
     });
     Ok(values
+        .chain([(format!("{PEER_KEY}{cluster}"), serde_json::to_string(&peer).ok())])
         .chain([(format!("{REPORT_KEY}{cluster}"), Some(now_unix_ms.to_string()))])
         .filter(|(key, value)| db.properties.get(key) != value.as_ref())
         .map(|(key, value)| Command::Property { key, value })
@@ -156,18 +197,18 @@ mod tests {
         bed.machine("web", 1);
         let id = bed.db.vm_id(&bed.db.resources["web"]);
         bed.ok(Origin::default().stored(id));
-        bed.ok(taking_over(&bed.db, id, Some(1)));
+        taking_over(&bed.db, id, Some(1)).into_iter().for_each(|command| _ = bed.ok(command));
         for (reported, expected) in [(1, (1, 0)), (2, (1, 0)), (4, (0, 1))] {
-            let mut roster = of(&bed.db);
+            let mut roster = of(&bed.db, 0);
             roster.vms[0].site_failovers = Some(reported);
             tie_breaks(&bed.db, &roster).into_iter().for_each(|command| _ = bed.ok(command));
-            let found = (taken(&bed.db, &roster).site_failovers.len(), reclaimed(&bed.db, &roster).len());
+            let found = (reply(&bed.db, &roster).site_failovers.len(), reclaimed(&bed.db, &roster).len());
             assert_eq!(found, expected, "{reported}");
         }
     }
 
     #[test]
-    fn a_roster_of_700_vms_fits_into_a_request() {
+    fn a_roster_of_20000_vms_fits_into_a_request() {
         let vm = |number: u128| RosterVm {
             id: Uuid::from_u128(number).to_string(),
             name: format!("application-server-{number}"),
@@ -178,9 +219,10 @@ mod tests {
         let roster = SiteRoster {
             name: "a".into(),
             cluster: Uuid::nil().to_string(),
-            vms: (0..700).map(vm).collect(),
+            vms: (0..20_000).map(vm).collect(),
+            takes_requests: true,
         };
-        assert!(serde_json::to_vec(&roster).unwrap().len() < csv_api_client::model::BODY_BYTES_MAX);
+        assert!(serde_json::to_vec(&roster).unwrap().len() < csv_api_client::model::SITE_BODY_BYTES_MAX);
     }
 
     #[test]
@@ -192,6 +234,7 @@ mod tests {
                 name: "a".into(),
                 cluster: Uuid::from_u128(cluster).to_string(),
                 vms: ids.iter().map(vm).collect(),
+                takes_requests: true,
             };
             for command in accept(&bed.db, roster, now_unix_ms, |_| has_replica).unwrap() {
                 bed.ok(command);

@@ -45,7 +45,7 @@ fn of_member(db: &ClusterDb, plan: &Plan, now_unix_ms: u64) -> Vec<Alert> {
     let is_awaited = plan.progress.lacks_files
         && plan.progress.first_unix_ms.is_some_and(|at| at.abs_diff(now_unix_ms) < FILES_MARGIN_MS);
     let mut raise = |kind, text: String, next: &str| alerts.push(alert(kind, name, text, next));
-    if is_awaited || crate::sites::custody::is_plan_suspended(db, plan) {
+    if is_awaited || crate::sites::custody::suspension(db, plan).is_some() {
         return alerts;
     }
     if let Some((text, next)) = failure(db, plan) {
@@ -107,7 +107,7 @@ fn of_member(db: &ClusterDb, plan: &Plan, now_unix_ms: u64) -> Vec<Alert> {
 }
 
 pub fn alerts(db: &ClusterDb, now_unix_ms: u64) -> Vec<Alert> {
-    let mut all = crate::sites::custody::alerts(db);
+    let mut all = crate::sites::state::alerts(db);
     for plan in Plan::all(db) {
         let mut own = Vec::from_iter(
             plan.members(db, None).iter().flat_map(|member| of_member(db, member, now_unix_ms)),

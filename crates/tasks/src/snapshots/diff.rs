@@ -3,6 +3,7 @@
 use super::store::{Outcome, Store, parse_cursor, unexpected};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{ChangedRange, DiffPage, FileChange, FileDiff, Problem};
+use csv_file_helper::replication::Sources;
 use csv_types::snapshot::{Change, DIRECTORY, Key, Reply, Request};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
@@ -28,6 +29,8 @@ pub struct Diff<'a> {
     pub store: Store<'a>,
     pub old: Option<Key>,
     pub new: Key,
+    /// The files that are compared with one of another name.
+    pub sources: Sources,
 }
 
 impl Diff<'_> {
@@ -56,7 +59,9 @@ impl Diff<'_> {
         }
         let mut removed = self.old.as_ref().map(|old| self.store.files(old)).transpose()?.unwrap_or_default();
         let sizes = self.store.files(&self.new)?.into_iter();
-        let sizes: Vec<_> = sizes.map(|(path, size)| (removed.remove(&path), size, path)).collect();
+        let sizes: Vec<_> =
+            sizes.map(|(path, size)| (removed.get(self.source(&path)).copied(), size, path)).collect();
+        sizes.iter().for_each(|(_, _, path)| _ = removed.remove(path));
         let (began, mut files, mut ranges) = (Instant::now(), Vec::new(), 0);
         while let Some((old_size, size, path)) = sizes.get(at.file)
             && ranges < PAGE_RANGES
@@ -78,6 +83,10 @@ impl Diff<'_> {
         Ok(DiffPage { files, percent: u8::try_from(percent).unwrap_or(100), next })
     }
 
+    fn source<'p>(&'p self, path: &'p str) -> &'p str {
+        self.sources.get(path).map_or(path, String::as_str)
+    }
+
     /// Compares a part of one file. Also returns the offset at which to continue.
     fn compare(
         &self,
@@ -88,8 +97,9 @@ impl Diff<'_> {
         let is_exact = !path.contains(char::REPLACEMENT_CHARACTER);
         let old_size = old_size.filter(|_| is_exact);
         let (changes, next) = if is_exact {
-            let path_in = |key: &Key| format!("{DIRECTORY}/{}/{path}", key.name);
-            let (old, new) = (old_size.and(self.old.as_ref()).map(path_in), path_in(&self.new));
+            let path_in = |key: &Key, path: &str| format!("{DIRECTORY}/{}/{path}", key.name);
+            let old = old_size.and(self.old.as_ref()).map(|old| path_in(old, self.source(path)));
+            let new = path_in(&self.new, path);
             let Reply::Changes { changes, next } = self.store.ask(Request::Compare { old, new, offset })?
             else {
                 return unexpected();

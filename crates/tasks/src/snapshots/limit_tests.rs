@@ -24,7 +24,7 @@ fn a_diff_of_any_size_comes_in_pages() {
         _ => Reply::Taken(Box::default()),
     });
     let (old, new) = (Some(part("A", "old", 1).key()), part("A", "new", 2).key());
-    let diff = Diff { store: Store { node: &node, volume: "A" }, old, new };
+    let diff = Diff { store: Store { node: &node, volume: "A" }, old, new, sources: Default::default() };
     let mut files = Vec::new();
     let first = diff.page(None).unwrap().append_to(&mut files);
     let mut next = first.clone();

@@ -6,6 +6,7 @@ mod due;
 mod freeze;
 #[cfg(test)]
 mod limit_tests;
+mod relatives;
 pub(crate) mod relief;
 pub mod replica_set;
 pub mod replicas;
@@ -19,7 +20,7 @@ pub mod sets;
 pub mod store;
 #[cfg(test)]
 pub(crate) mod testbed;
-pub(crate) mod transfer;
+pub mod transfer;
 pub mod undo;
 pub mod vm;
 

@@ -4,7 +4,7 @@ use super::replica_set::{ReplicaSet, is_one_of_several, set_of};
 use super::schedule::load;
 use super::sets::{self, Inventory, Part};
 use super::store::Filter;
-use crate::sites::custody::site_failovers;
+use crate::sites::custody::is_stale;
 use crate::worker::{COPY_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running};
 use csv_api_client::model::ProblemKind;
@@ -42,8 +42,7 @@ pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
         part: vm.part,
         is_trusted: vm.trusted,
     });
-    if let Some(vm) = vm.as_ref().filter(|vm| vm.id.and_then(|id| site_failovers(db, id)) > vm.site_failovers)
-    {
+    if let Some(vm) = vm.as_ref().filter(|vm| is_stale(db, vm)) {
         let detail = format!(
             "{} has failed over to the cluster {}, so this snapshot of it is stale",
             vm.name, db.name
@@ -51,7 +50,7 @@ pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
         return Err(Problem::new(
             ProblemKind::Conflict,
             detail,
-            "Stop the VM at the sending site, and fail back before you replicate from there again.",
+            "Fail it back, or reclaim it at the sending site, and replicate a new snapshot.",
         ));
     }
     let label = Label {
@@ -178,7 +177,8 @@ pub(crate) fn link(node: &dyn Backend, to: &str) -> Result<Link> {
 /// an alert.
 pub fn verify(task: &Running, part: &Part, to: &str, mibps: Option<u32>) -> Result<Result<()>> {
     let (node, &Label { ref name, created_unix_ms, ref schedule, ref vm, .. }) = (task.node(), part.label());
-    let job = LinkJob::Compare { link: link(node, to)?, snapshot: part.view(node, Role::Read), mibps };
+    let job =
+        LinkJob::Compare { link: link(node, to)?, snapshot: Box::new(part.view(node, Role::Read)), mibps };
     let Comparison { is_present: present, differing } =
         in_helper(node, "", Operation::Replication(Box::new(job)), COPY_LIMIT_S)?;
     let subject = schedule.as_ref().unwrap_or(name).clone();

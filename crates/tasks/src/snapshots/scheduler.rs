@@ -86,7 +86,8 @@ impl Scheduler<'_> {
         self.attempts.retain(|_, (_, at)| at.elapsed() < 100 * RETRY);
         let last = |plan: &Plan, work| self.attempts.get(&(plan.id().to_owned(), work));
         // Work that keeps failing goes to the back.
-        let mut in_turn = Vec::from_iter(plans.iter().filter(|plan| !custody::is_plan_suspended(&db, plan)));
+        let mut in_turn =
+            Vec::from_iter(plans.iter().filter(|plan| custody::suspension(&db, plan).is_none()));
         in_turn.sort_by_cached_key(|plan| {
             [Work::Backup, Work::Replication, Work::Snapshot].map(|work| last(plan, work).map(|(_, at)| *at))
         });

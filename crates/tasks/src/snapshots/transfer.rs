@@ -1,17 +1,44 @@
 //! Sends one part of a snapshot to a destination.
 
 use super::diff::Diff;
+use super::relatives::Files;
 use super::sets::{self, Part};
 use super::store::Store;
 use crate::worker::{COPY_LIMIT_S, SHORT_LIMIT_S, follow_helper, in_helper};
-use crate::{Result, Running};
+use crate::{Backend, Result, Running};
 use csv_api_client::model::{Retention, Role};
 use csv_file_helper::files::Operation;
-use csv_file_helper::replication::{Link, LinkJob, Status, Transfer};
-use csv_types::snapshot::Key;
+use csv_file_helper::replication::{Link, LinkJob, Sources, Status, Token, Transfer, id_of};
 
 pub(crate) fn status(task: &Running, link: Link) -> Result<Status> {
     in_helper(task, "", Operation::Replication(Box::new(LinkJob::Status(link))), SHORT_LIMIT_S)
+}
+
+/// Where the transfer of a part starts, its base among `bases`, and the files that it has there under other names.
+pub fn start<'a>(
+    node: &dyn Backend,
+    (part, bases): (&Part, &'a [Part]),
+    status: &Status,
+) -> Result<(Token, Option<&'a Part>, Sources)> {
+    let mut shared = Vec::from_iter(bases.iter().map(|other| (other, other.view(node, Role::Read))));
+    shared.retain(|(_, view)| status.has(view));
+    // The two sites may have different clocks.
+    shared.sort_by_key(|(other, _)| {
+        (other.label().vm.as_ref().and_then(|vm| vm.site_failovers), other.label().created_unix_ms)
+    });
+    let (shared, views): (Vec<_>, Vec<_>) = shared.into_iter().unzip();
+    let (mut token, _) = status.start(&part.view(node, Role::Read), &views);
+    let mut base = views.iter().position(|view| Some(id_of(view)) == token.base).map(|at| shared[at]);
+    if part.label().vm.is_none() || !status.takes_sources {
+        return Ok((token, base, Sources::new()));
+    }
+    let store = Store { node, volume: &part.volume };
+    if base.is_none() && token.position == Default::default() {
+        base = Files::of(store, part, None)?.nearest(&shared);
+        token.base = base.map(|base| id_of(&base.view(node, Role::Read)));
+    }
+    let sources = base.map(|base| Files::of(store, part, Some(base))?.sources(base)).transpose()?;
+    Ok((token, base, sources.unwrap_or_default().0))
 }
 
 /// It is incremental if the destination has one of `bases`, which are on the part's volume.
@@ -22,24 +49,21 @@ pub(crate) fn push(
     keep: Option<Retention>,
 ) -> Result<()> {
     let (snapshot, volume) = (part.view(task, Role::Administer), &part.volume);
+    if let Some((host, vm)) = link.to.host.as_ref().zip(part.label().vm.as_ref().and_then(|vm| vm.id)) {
+        crate::sites::guards::add(task, host, vm)?;
+    }
     if status.has(&snapshot) {
         return Ok(());
     }
-    let mut neighbours = Vec::from_iter(bases.iter().map(|other| other.view(task, Role::Read)));
-    // The two sites may have different clocks.
-    neighbours.sort_by_key(|other| {
-        (other.origin.vm.as_ref().and_then(|vm| vm.site_failovers), other.origin.created_unix_ms)
-    });
-    let (token, base) = status.start(&snapshot, &neighbours);
-    let old = base
-        .map(|base| Key { name: base.origin.name.clone(), id: base.origin.id.parse().unwrap_or_default() });
-    task.claim(old.iter().chain([&part.key()]).map(|key| sets::reading(volume, &key.name)))?;
-    let (diff, mut files, mut cursor) =
-        (Diff { store: Store { node: task, volume }, old, new: part.key() }, Vec::new(), None);
+    let (token, base, sources) = start(task, (part, &bases), &status)?;
+    task.claim(base.into_iter().chain([part]).map(|part| sets::reading(volume, &part.label().name)))?;
+    let (store, old) = (Store { node: task, volume }, base.map(Part::key));
+    let (diff, mut files, mut cursor) = (Diff { store, old, new: part.key(), sources }, Vec::new(), None);
     while let Some(next) = diff.page(cursor.as_deref())?.append_to(&mut files) {
         cursor = Some(next);
     }
-    let job = LinkJob::Push { link, transfer: Transfer { snapshot, token, diff: files }, status, keep };
+    let transfer = Box::new(Transfer { snapshot, token, diff: files, sources: diff.sources });
+    let job = LinkJob::Push { link, transfer, status, keep };
     let show = |_: &str, percent| task.show(format!("sending {}", part.label().name), percent);
     show("", None);
     follow_helper(task, "", Operation::Replication(Box::new(job)), COPY_LIMIT_S, &show)

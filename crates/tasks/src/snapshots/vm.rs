@@ -6,6 +6,8 @@ use super::store::{Outcome, Report, Store};
 use crate::edits::named_vm;
 use crate::guest::STATUS;
 use crate::paths::{self, by_volume, locate, readable};
+use crate::sites::order::Unmet;
+use crate::sites::records::VmRecord;
 use crate::worker::{COPY_LIMIT_S, SHORT_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running, names};
 use csv_api_client::model::Problem;
@@ -23,12 +25,24 @@ use std::time::{Duration, Instant};
 const HANDOVER_LIMIT: Duration = Duration::from_secs(30);
 
 /// What a restore that recreates a VM gives back besides its properties.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Policies {
     pub(crate) group: GroupPolicy,
     pub(crate) resource: ResourcePolicy,
     pub(crate) possible: Vec<NodeId>,
+}
+
+impl Policies {
+    pub(crate) fn of(db: &ClusterDb, vm: &Resource) -> Policies {
+        let mut group = db.groups.get(&vm.group).map(|group| group.policy.clone()).unwrap_or_default();
+        group.start_after.extend(Unmet::of(db, db.vm_id(vm)).unwrap_or_default().0);
+        Policies { group, resource: vm.policy.clone(), possible: vm.possible.clone() }
+    }
+
+    pub(crate) fn in_label(label: &VmLabel) -> Option<Policies> {
+        Policies::deserialize(label.policies.as_ref()?).ok()
+    }
 }
 
 /// What the names of a VM's snapshots start with.
@@ -84,8 +98,6 @@ pub(crate) fn label_of(
 ) -> Result<VmLabel> {
     crate::backing::record_files(node, db, backing.values().flatten())?;
     let id = db.vm_id(vm);
-    let group = db.groups.get(&vm.group).map(|group| group.policy.clone()).unwrap_or_default();
-    let policies = Policies { group, resource: vm.policy.clone(), possible: vm.possible.clone() };
     Ok(VmLabel {
         name: vm.name.clone(),
         kind: vm.kind.clone(),
@@ -96,7 +108,7 @@ pub(crate) fn label_of(
         backing: Some(backing),
         cluster: Some(db.id),
         site_failovers: crate::sites::custody::site_failovers(db, id),
-        policies: Some(serde_json::json!(policies)),
+        policies: Some(serde_json::json!(Policies::of(db, vm))),
         part: None,
         is_trusted: false,
     })

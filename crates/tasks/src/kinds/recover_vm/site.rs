@@ -1,23 +1,24 @@
 //! What a recovery from a replica adds to one from a backup: the other site's names and policies, and the way back.
 
 use super::{Mode, RecoverVm, Source};
-use crate::sites::records::{Home, Origin, Returned, TestVm, VmRecord};
-use crate::sites::{custody, isolation, map};
-use crate::snapshots::replica_set::{ReplicaSet, place_of};
+use crate::sites::order::Unmet;
+use crate::sites::records::{Arrival, Home, Origin, TestVm, VmRecord};
+use crate::sites::{custody, map};
+use crate::snapshots::replica_set::{ReplicaSet, place_of, set_of};
 use crate::snapshots::sets::Part;
 use crate::snapshots::store::Store;
 use crate::snapshots::vm::Policies;
-use crate::{Backend, Result, Running, names, paths, templates};
+use crate::{Result, Running, edits, names, paths, templates};
 use csv_api_client::model::{Problem, ProblemKind, ReturnedVm, RosterVm, SiteMap};
-use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL, GroupPolicy, POLICY_LIST_MAX};
+use csv_api_client::text::rfc3339;
+use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL, GroupPolicy, ResourceChange};
 use csv_file_helper::backup::SavedFile;
+use csv_file_helper::files::{OwnFile, Staged};
 use csv_types::snapshot::{Key, Request};
-use csv_vm::fit::{self, Need};
-use csv_vm::references::{Network, References};
+use csv_vm::references::{Bridges, Network};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
 /// The default is what the previous release has done.
@@ -26,20 +27,31 @@ use uuid::Uuid;
 pub(super) struct Site {
     /// For each file by [`SavedFile::original`], the replica that has it, and its volume at the first site.
     parts: BTreeMap<String, (Key, Option<String>)>,
-    map: SiteMap,
+    pub(super) map: SiteMap,
     /// Reverses what has been mapped.
-    back: SiteMap,
+    pub(super) back: SiteMap,
     pub(super) network: Option<Network>,
+    pub(super) vlans: Bridges,
     /// The VM is only created.
     stays_stopped: bool,
     /// The ID for the copy of a test.
     test_id: Option<Uuid>,
-    /// The set of replicas that a failback has sent.
+    /// The set of the replicas.
+    set: Uuid,
+    /// The same, if this is the VM's first site.
     returned_set: Option<Uuid>,
     /// For a failback, the original paths of the files that the failover has renamed.
     first_paths: BTreeMap<String, String>,
     /// The count that the other site has last reported. It can be ahead of the replica's.
     reported_failovers: Option<u32>,
+    /// The VMs that it starts after, if its policies are known.
+    start_after: Option<Unmet>,
+    /// The snapshots from which the other site had got the VM.
+    pub(super) from_set: Option<Uuid>,
+    /// For an image, the file here that takes the place of its last backing file.
+    pub(super) kept_backing: BTreeMap<String, String>,
+    /// The warning about the writes that the replica lacks.
+    pub(super) loss: Option<String>,
 }
 
 impl RecoverVm {
@@ -50,10 +62,8 @@ impl RecoverVm {
             .iter()
             .map(Part::label)
             .all(|of| !of.is_received || of.vm.iter().all(|vm| vm.is_trusted));
-        let (mut saved, mut site) = (Vec::new(), Site { map: map::of(db), ..Site::default() });
-        if !set.label().is_received {
-            site.map = SiteMap::default();
-        }
+        let map = if set.label().is_received { map::for_copy(db, label.cluster) } else { SiteMap::default() };
+        let (mut saved, mut site) = (Vec::new(), Site { map, set: set_of(set.label()), ..Site::default() });
         for original in label.captured() {
             let found = set.find(original).filter(|_| label.backing.is_some() && label.id.is_some());
             let (part, path) = found.ok_or_else(|| {
@@ -89,26 +99,51 @@ impl RecoverVm {
             ));
         }
         site.test_id = (mode == Mode::Isolated && db.feature_level >= FLEET_LEVEL).then(Uuid::new_v4);
+        site.returned_set = existing.filter(|id| Origin::of(db, *id).is_none()).map(|_| site.set);
+        let taken = rfc3339(set.label().created_unix_ms);
+        site.loss =
+            (mode == Mode::Original).then(|| format!("warning: its writes and edits after {taken} are lost"));
         let source = Source::Replica { volume: set.parts[0].volume.clone(), key: set.parts[0].key() };
         Ok(RecoverVm { site, ..RecoverVm::new(name, mode, source, label, saved) })
     }
 
-    /// Gives a new original the start policies that its site has reported.
+    /// Gives an original the start policies that its site has reported. They may be newer than those of its replica.
     #[must_use]
     pub fn as_reported(mut self, vm: Option<&RosterVm>, stays_stopped: bool) -> RecoverVm {
-        if let (Some(vm), Mode::Original) = (vm, self.mode) {
-            let group = GroupPolicy {
+        self.site.stays_stopped = stays_stopped;
+        let known = Policies::in_label(&self.label).or(vm.map(|_| Policies::default()));
+        let Some(mut policies) = known.filter(|_| self.mode == Mode::Original) else { return self };
+        if let Some(vm) = vm {
+            policies.group = GroupPolicy {
                 priority: vm.priority,
-                start_after: vm.start_after.iter().take(POLICY_LIST_MAX).cloned().collect(),
+                start_after: vm.start_after.clone(),
                 start_after_delay_ms: vm.start_after_delay_ms.unwrap_or(0),
                 start_after_agent_ms: vm.start_after_agent_ms.unwrap_or(0),
-                ..GroupPolicy::default()
+                ..policies.group
             };
-            self.label.policies = Some(json!(Policies { group, ..Policies::default() }));
             self.site.reported_failovers = vm.site_failovers;
         }
-        self.site.stays_stopped = stays_stopped;
+        self.site.start_after = Some(Unmet(policies.group.start_after.drain(..).collect()));
+        self.label.policies = Some(json!(policies));
         self
+    }
+
+    /// The commands that give a VM that is here already the policies from the other site. What names nodes or services stays, and so
+    /// does the policy of a shared group.
+    pub(super) fn policies(&self, db: &ClusterDb) -> Vec<Command> {
+        let known = Policies::in_label(&self.label).filter(|_| self.site.start_after.is_some());
+        let Some((vm, Policies { group, resource, .. })) = db.resources.get(&self.name).zip(known) else {
+            return Vec::new();
+        };
+        let mut own = Policies::of(db, vm).group;
+        own.start_after.retain(|name| {
+            db.groups.contains_key(name) && !names::resources_of(db, name).any(|of| of.is_machine())
+        });
+        let policy = GroupPolicy { preferred: own.preferred, start_after: own.start_after, ..group };
+        let change = ResourceChange { policy: Some(resource), ..ResourceChange::default() };
+        let of_group =
+            (!edits::has_neighbour(db, vm)).then(|| Command::GroupPolicy { name: vm.group.clone(), policy });
+        of_group.into_iter().chain([Command::ResourceSet { name: vm.name.clone(), change }]).collect()
     }
 
     /// Connects the copy of a test to an isolated bridge.
@@ -118,27 +153,15 @@ impl RecoverVm {
         self
     }
 
-    /// For a failback, which brings its own map.
+    /// For the last state of a VM, which the other site hands over. A failback brings its own map.
     #[must_use]
-    pub fn returning(mut self, set: Uuid, vm: &ReturnedVm) -> RecoverVm {
-        self.site.returned_set = Some(set);
-        (self.site.map, self.site.first_paths) = (vm.map.clone(), vm.first_paths.clone());
+    pub fn handed_over(mut self, vm: &ReturnedVm, is_failover: bool) -> RecoverVm {
+        let site = &mut self.site;
+        site.returned_set = site.returned_set.or((!is_failover).then_some(site.set));
+        (site.map, site.first_paths) =
+            (map::merged(std::mem::take(&mut site.map), vm.map.clone()), vm.first_paths.clone());
+        (site.from_set, site.loss) = (vm.from_set.as_ref().and_then(|set| set.parse().ok()), None);
         self
-    }
-
-    /// Refuses a built-in VM that is to start, and needs a bridge that this node lacks.
-    pub fn check_bridges(&self) -> Result<()> {
-        if !self.starts() || self.label.kind != names::MACHINE {
-            return Ok(());
-        }
-        let mut properties = self.label.properties.clone();
-        let bridges = map::bridges(&self.site.map, &References::of_properties(&properties).bridges);
-        Network::Mapped(bridges).apply(&mut properties, &[]);
-        let mut needs = fit::needs_of_machine(&properties);
-        needs.retain(|need| matches!(need, Need::Bridge { .. }));
-        fit::Host::default().obstacle(&needs).map_or(Ok(()), |lack| {
-            Err(Problem::conflict(format!("this site {lack}; create it here, or give the VM another")))
-        })
     }
 
     /// Where a file belongs on its volume.
@@ -171,104 +194,66 @@ impl RecoverVm {
         parts
     }
 
-    /// The way back begins with them.
+    /// The way back begins with the replicas. No schedule prunes those of a move.
+    fn needs_holds(&self) -> bool {
+        self.mode == Mode::Original
+            && self.site.returned_set.is_none()
+            && !self.label.part.as_ref().is_some_and(|place| place.is_failback)
+    }
+
     pub(super) fn hold_replicas(&self, task: &Running) -> Result<()> {
-        let is_needed = self.mode == Mode::Original && self.site.returned_set.is_none();
+        let is_needed = self.needs_holds();
         for (volume, key) in self.parts().into_iter().filter(|_| is_needed) {
             Store { node: task, volume: &volume }.ask(Request::Hold { key, is_held: true })?;
         }
         Ok(())
     }
 
-    /// What a VM has written here while it also ran at the other site exists nowhere else, so it must not expire.
-    pub(super) fn hold_diverged_disks(&mut self, task: &Running, db: &ClusterDb) -> Result<()> {
-        let has_diverged =
-            self.label.id.and_then(|id| custody::lost(db, id)).is_some_and(|lost| lost.has_diverged);
-        let Some(undo) = self.undo.as_mut().filter(|_| has_diverged) else { return Ok(()) };
-        undo.hold(task, db)?;
-        let text = custody::divergence(&self.name, &undo.name);
-        task.note([text.clone()]);
-        task.event("resource-warning", text);
-        Ok(())
-    }
-
-    pub(super) fn map_references(
-        &mut self,
-        task: &Running,
-        db: &ClusterDb,
-        found: &References,
-    ) -> Result<()> {
-        let bridges = map::bridges(&self.site.map, &found.bridges);
-        if let Some(Network::Test(bridge)) = &self.site.network {
-            isolation::check(bridge, bridges.into_values())?;
-        } else if self.mode != Mode::Isolated {
-            self.site.back.bridges = map::reversed(&found.bridges, &bridges);
-            self.site.network = Some(Network::Mapped(bridges));
-        }
-        for path in &found.read_only_disks {
-            let mapped = map::path(&self.site.map, path.as_ref());
-            let wanted = mapped.as_ref().map_or(path.clone(), |mapped| mapped.display().to_string());
-            let Some(mapped) = self.stand_in(task, db, &wanted).or(mapped) else { continue };
-            self.site.back.paths.insert(mapped.display().to_string(), path.clone());
-            self.renames.entry(path.clone()).or_insert(mapped.display().to_string());
-        }
-        Ok(())
-    }
-
-    /// A copy has no read-only disks, such as ISO images. One whose volume does not exist here gets the same path on the VM's volume,
-    /// or on the one where the VM has it already.
-    fn stand_in(&self, task: &Running, db: &ClusterDb, path: &str) -> Option<PathBuf> {
-        let mut below = Path::new(path).strip_prefix(&task.node().config().mount_dir).ok()?.iter();
-        below.next().filter(|name| db.find_directory(&name.to_string_lossy()).is_none())?;
-        let own = db.resources.get(&self.name).filter(|vm| vm.kind == names::MACHINE);
-        let mut own = own
-            .into_iter()
-            .flat_map(|vm| References::of_properties(&vm.properties).read_only_disks)
-            .map(PathBuf::from);
-        let default =
-            paths::absolute(task, &self.files.values().next()?.volume, &below.as_path().to_string_lossy());
-        let mapped = own.find(|own| own.ends_with(below.as_path())).unwrap_or(default);
-        task.note([format!("the volume of {path} does not exist here, so the VM uses {}", mapped.display())]);
-        Some(mapped)
-    }
-
     /// The commands that record a test, a failback or a failover.
     pub(super) fn site_records(&self, task: &Running, db: &ClusterDb) -> Vec<Command> {
-        let files = self.label.backing_files().map(|file| &self.files[file]);
-        let backing_files = Vec::from_iter(files.map(|file| paths::absolute(task, &file.volume, &file.path)));
+        let path = |file: &Staged| paths::absolute(task, &file.volume, &file.path);
+        let backing_files = Vec::from_iter(self.label.backing_files().map(|file| path(&self.files[file])));
         if let Some(id) = self.site.test_id {
+            let files = self
+                .files
+                .values()
+                .filter_map(|file| Some(OwnFile { path: path(file), inode: file.inode? }))
+                .collect();
             return vec![
                 Command::VmIdentify { name: self.name.clone(), id },
-                TestVm { backing_files }.stored(id),
+                TestVm { backing_files, files }.stored(id),
             ];
         }
         let (Some(id), Source::Replica { .. }) = (self.label.id, &self.source) else { return Vec::new() };
-        if let Some(set) = self.site.returned_set {
-            let held = self.undo.as_ref().filter(|undo| undo.is_held).map(|undo| undo.name.clone());
-            return vec![Returned { set, has_replicas: true, held }.stored(id)];
+        let held = self.undo.as_ref().filter(|undo| undo.is_held).map(|undo| undo.name.clone());
+        let arrival = Arrival { set: self.site.set, name: Some(self.name.clone()), held };
+        let mut commands = vec![arrival.stored(id)];
+        commands.extend(self.site.start_after.iter().map(|unmet| unmet.replacing(id)));
+        if self.site.returned_set.is_some() {
+            commands.push(Origin::removed(id));
+            return commands;
         }
-        let home = |(original, file): (&String, &csv_file_helper::files::Staged)| {
+        let home = |(original, file): (&String, &Staged)| {
             let first_volume = self.site.parts.get(original)?.1.clone()?;
             let saved = self.saved.iter().find(|saved| saved.original == *original)?;
             let first_path = Some(saved.path.clone()).filter(|path| *path != file.path);
             Some(Home { volume: file.volume.clone(), path: file.path.clone(), first_volume, first_path })
         };
-        let Origin { mut held, mut back, sent, .. } = Origin::of(db, id).unwrap_or_default();
-        held.extend(Vec::from_iter(self.parts().into_iter().filter(|part| !held.contains(part))));
+        let mut origin = Origin::of(db, id).unwrap_or_default();
+        let new = Vec::from_iter(
+            self.parts().into_iter().filter(|part| self.needs_holds() && !origin.held.contains(part)),
+        );
+        origin.held.extend(new);
+        origin
+            .backing_files
+            .retain(|file| self.site.kept_backing.values().any(|kept| file == std::path::Path::new(kept)));
+        origin.backing_files.extend(backing_files);
         // The last state of an earlier failback has been mapped already.
-        if sent.is_none() || sent != self.label.part.as_ref().map(|place| place.set) {
-            back = self.site.back.clone();
+        if self.label.cluster != Some(db.id) || origin.files.is_empty() {
+            (origin.back, origin.files) =
+                (self.site.back.clone(), self.files.iter().filter_map(home).collect());
         }
-        vec![
-            Origin {
-                files: self.files.iter().filter_map(home).collect(),
-                back,
-                held,
-                backing_files,
-                was_online: false,
-                sent: None,
-            }
-            .stored(id),
-        ]
+        commands.push(origin.stored(id));
+        commands
     }
 }
