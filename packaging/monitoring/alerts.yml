@@ -212,11 +212,11 @@ groups:
         expr: max by (cluster, subject) (csv_alert{kind="vm-failed-over"})
         labels: {severity: warning}
         annotations:
-          summary: "VMs have failed over to {{ $labels.subject }}, and are neither started nor backed up here"
-          description: csvctl alert list names them. Run csvctl site failback at that site to return them.
+          summary: "VMs have moved to {{ $labels.subject }}, and are neither started nor backed up here"
+          description: csvctl site status names them, and the next step for each. csvctl site failback at that site returns them.
       - alert: CsvSiteUnanswered
         expr: max by (cluster, subject) (csv_alert{kind="site-unanswered"})
         labels: {severity: warning}
         annotations:
-          summary: "VMs were started without a response from {{ $labels.subject }}, and may be running there too"
-          description: Restore the SSH connection. Until then, check that they have not failed over to that site.
+          summary: "{{ $labels.subject }} has not responded since an outage, so replicated VMs stay stopped or may run at both sites"
+          description: Restore the SSH connection. If the VMs are waiting and you are sure that they have not failed over, run csvctl site start.
