@@ -17,7 +17,7 @@ CARGO_TEST := $(CARGO) test $(if $(SUDO),--config 'target."cfg(unix)".runner="$(
 DOMAIN_TEST := $(CARGO) test --config 'target."cfg(unix)".runner="$(SUDO) $(CURDIR)/scripts/with-winbind-nss.sh"'
 
 .PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers bench-guests
-.PHONY: bench-copies bench-fleet bench-redirected bench-workloads bench-files bench-locks bench-pages bench-size test-guest-image test-recipes test-templates test-repeats test-release lab-deps lab-build
+.PHONY: bench-copies bench-fleet bench-sites bench-redirected bench-workloads bench-files bench-locks bench-pages bench-size test-guest-image test-recipes test-templates test-repeats test-release lab-deps lab-build
 .PHONY: check test test-long suites test-build test-programs test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-operations test-backups test-outages test-vm test-hosts test-hosts-again test-trouble test-pages test-pages-guest test-upgrade test-proxmox fuzz
 
 help:
@@ -72,6 +72,7 @@ help:
 	@echo "  make bench-latency  Measure failover and migration times, and compare them with their limits"
 	@echo "  make bench-upload   Compare a 4 GiB upload through the API with a plain TLS server"
 	@echo "  make bench-backups  Measure backups and a schedule for 300 VMs, and compare them with their targets"
+	@echo "  make bench-sites    Measure the replicas of 150 VMs, and one's downtime as they move between two labs; also takes ARGS"
 	@echo "  make bench-snapshots Measure snapshots, clones and incremental sends, and compare them with their targets"
 	@echo "  make bench-scale    Measure idle cost and failover with 3 and 32 nodes and 64 volumes; CASES= selects"
 	@echo "  make bench-balancer Compare a LoadBalancer with a plainly configured HAProxy"
@@ -206,8 +207,9 @@ DEPS_workloads := peers
 DEPS_files := peers
 DEPS_copies := unit
 DEPS_balancer := unit services
+DEPS_sites := unit backups
 
-bench-copies bench-redirected bench-workloads bench-files bench-locks bench-pages bench-size bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers: bench-%: lab-deps build
+bench-copies bench-redirected bench-workloads bench-files bench-locks bench-pages bench-size bench-upload bench-snapshots bench-backups bench-fleet bench-sites bench-scale bench-balancer bench-peers: bench-%: lab-deps build
 	@$(if $(DEPS_$*),scripts/deps.sh $(DEPS_$*))
 	@$(BENCH) $* target/release $(ARGS) $(if $(CASES),--cases $(CASES))
 

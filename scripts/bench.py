@@ -24,6 +24,7 @@ SUITES: dict[str, list[str]] = {
     "peers": ["with-xfs.sh", "with-glusterfs.sh"],
     "redirected": [],
     "scale": [],
+    "sites": [],
     "size": [],
     "snapshots": ["with-xfs.sh"],
     "upload": [],
