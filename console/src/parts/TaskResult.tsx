@@ -1,7 +1,9 @@
 // What a finished task has produced.
 import type { ReactNode } from "react";
+import { findingsOf } from "../api/results";
 import type { Task } from "../api/types";
 import { bytes, sentence } from "../format";
+import { FindingList } from "./FindingList";
 import { Prose } from "./Prose";
 import { State } from "./State";
 
@@ -18,6 +20,7 @@ export interface VolumeResult {
 
 export function TaskResult({ task }: { task: Task }): ReactNode {
   const result = (task.result ?? {}) as VolumeResult;
+  const findings = findingsOf({ ...task, task });
   const lines = [
     task.progress,
     result.bytes != null && `Discarded ${bytes(result.bytes)} of free space.`,
@@ -25,14 +28,13 @@ export function TaskResult({ task }: { task: Task }): ReactNode {
       `Grown by ${bytes(result.grown_by_bytes)} to ${bytes(result.lun_bytes ?? 0)}.`,
     ...(result.findings ?? []),
     result.next,
-    task.problem?.detail,
-    task.problem?.next,
-    ...(task.notes ?? []),
   ];
   return (
     <>
       {result.condition && <State is={result.condition} text={result.condition.replaceAll("-", " ")} />}
+      <FindingList of={{ ...findings, notes: [] }} />
       {lines.map((line, index) => line && <Prose key={index} text={sentence(line)} />)}
+      <FindingList of={{ failures: [], warnings: [], notes: findings.notes }} />
     </>
   );
 }

@@ -1,10 +1,10 @@
-// Shows each order. A success without notes disappears; anything else stays until it is dismissed.
+// Shows each order. A success without warnings or notes disappears; anything else stays until it is dismissed.
 import { Alert, AlertActionCloseButton, AlertActionLink, Progress, Spinner } from "@patternfly/react-core";
 import { useEffect } from "react";
 import { path } from "../api/client";
 import { dismiss, type Order, order, useOrders } from "../api/orders";
-import { sentence } from "../format";
-import { Prose } from "../parts/Prose";
+import { findingsOf } from "../api/results";
+import { FindingList } from "../parts/FindingList";
 
 const SUCCESS_SHOWN_MS = 8_000;
 const VARIANTS = {
@@ -27,8 +27,10 @@ export function Orders() {
 }
 
 function Followed({ given }: { given: Order }) {
-  const { key, title, state, task, problem, notes } = given;
-  const isTransient = state === "done" && notes.length === 0;
+  const { key, title, state, task, notes } = given;
+  const findings = findingsOf(given);
+  const warns = state === "done" && findings.warnings.length > 0;
+  const isTransient = state === "done" && notes.length === 0 && !warns;
   useEffect(() => {
     if (!isTransient) return;
     const timer = setTimeout(() => dismiss(key), SUCCESS_SHOWN_MS);
@@ -38,9 +40,9 @@ function Followed({ given }: { given: Order }) {
 
   return (
     <Alert
-      variant={VARIANTS[state]}
+      variant={warns ? "warning" : VARIANTS[state]}
       component="p"
-      title={runs ? title : `${title}: ${state}`}
+      title={runs ? title : `${title}: ${state}${warns ? ", with warnings" : ""}`}
       customIcon={runs ? <Spinner size="md" aria-hidden /> : undefined}
       actionClose={<AlertActionCloseButton onClose={() => dismiss(key)} />}
       actionLinks={
@@ -56,22 +58,14 @@ function Followed({ given }: { given: Order }) {
     >
       {runs && task && (
         <div aria-live="off">
-          <p className="clamped">{task.progress}</p>
+          <p className="clamped">{task.progress || "In progress"}</p>
           {task.percent != null && (
             <Progress size="sm" measureLocation="outside" value={task.percent} aria-label={title} />
           )}
         </div>
       )}
-      {problem && (
-        <>
-          <Prose text={sentence(problem.detail)} />
-          <Prose text={problem.next} />
-        </>
-      )}
+      <FindingList of={findings} />
       {given.isUnchanged && notes.length === 0 && <p>No change was needed.</p>}
-      {notes.map((note) => (
-        <Prose key={note} text={sentence(note)} />
-      ))}
     </Alert>
   );
 }
