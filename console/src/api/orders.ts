@@ -1,5 +1,6 @@
 // The change requests of this browser tab. They stay visible while the user moves between pages.
 import { useSyncExternalStore } from "react";
+import { remember, toAdopt } from "./adoption";
 import { Failure, type Method, request } from "./client";
 import { refresh } from "./poll";
 import { followTask } from "./tasks";
@@ -26,6 +27,7 @@ const listeners = new Set<() => void>();
 
 function set(next: Order[]): void {
   orders = next.slice(-ORDERS_MAX);
+  remember(orders.flatMap(({ state, task }) => (state === "running" && task ? [task.id] : [])));
   listeners.forEach((listener) => listener());
 }
 
@@ -112,12 +114,10 @@ export function reportFailure(title: string, problem: Failure): void {
   update({ key: nextKey++, title, state: "failed", notes: [], problem });
 }
 
-/** Finds the user's running tasks after a page reload. */
+/** Finds the user's tasks after a page reload. */
 export async function adoptTasks(user: string): Promise<void> {
-  for (const task of await request<Task[]>("GET", "/v1/tasks").catch(() => [])) {
-    const isKnown = orders.some((order) => order.task?.id === task.id);
-    if (task.state === "running" && task.user === user && !isKnown) {
+  for (const task of toAdopt(await request<Task[]>("GET", "/v1/tasks").catch(() => []), user)) {
+    if (!orders.some((order) => order.task?.id === task.id))
       void follow(add(task.title), { changed: true, task });
-    }
   }
 }
