@@ -10,6 +10,7 @@ import { Loaded } from "../parts/Loaded";
 import { Page, Panel } from "../parts/Page";
 import { Prose } from "../parts/Prose";
 import { VolumeList } from "../parts/VolumeList";
+import { SITE_RECOVERY } from "../vms/away";
 import { currentName, useVolumeTitle } from "../volumes/names";
 
 const ALERTS_AT_FIRST = 5;
@@ -39,6 +40,7 @@ const SECTION_OF: Partial<Record<AlertKind, string>> = {
   "no-failover-capacity": "nodes",
   "system-disk-filling": "nodes",
 };
+const ABOUT_SITES: AlertKind[] = ["vm-failed-over", "site-unanswered"];
 
 export function Overview({ cluster }: { cluster: Polled<Cluster> }) {
   return (
@@ -86,6 +88,7 @@ function Alerts({ alerts }: Pick<Cluster, "alerts">) {
           >
             <div className="row spread">
               <Prose text={next} />
+              {ABOUT_SITES.includes(kind) && <a href={SITE_RECOVERY}>Show site recovery</a>}
               {SECTION_OF[kind] && (
                 <a href={path`#/${SECTION_OF[kind]}/${subject}`}>
                   Show {SECTION_OF[kind] === "volumes" ? nameOf(subject) : subject}

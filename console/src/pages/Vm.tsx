@@ -1,4 +1,5 @@
 // One virtual machine: its usage, screen, serial line, devices, history and snapshots.
+import { Alert } from "@patternfly/react-core";
 import type { ReactNode } from "react";
 import { path } from "../api/client";
 import { EVERY_MS, usePoll } from "../api/poll";
@@ -12,6 +13,7 @@ import { Facts, Page, Panel } from "../parts/Page";
 import { Prose } from "../parts/Prose";
 import { StateOf } from "../parts/State";
 import { VmSnapshots } from "../snapshots/VmSnapshots";
+import { SITE_RECOVERY } from "../vms/away";
 import { isLibvirt } from "../vms/devices";
 import { Disks } from "../vms/Disks";
 import { Interfaces } from "../vms/Interfaces";
@@ -36,9 +38,15 @@ function Details({ vm }: { vm: Vm }): ReactNode {
   const usage = useUsage(vm);
   return (
     <>
+      {vm.away_at != null && (
+        <Alert variant="info" isInline component="p" title={`${vm.name} is at the site ${vm.away_at}`}>
+          The copy here cannot be started or edited. <a href={SITE_RECOVERY}>Site recovery</a> shows what you
+          can do.
+        </Alert>
+      )}
       <Summary vm={vm} usage={usage} />
       <PendingChanges vm={vm} />
-      {!vm.template && (
+      {!vm.template && vm.away_at == null && (
         <Panel title="Guest">
           <Guest vm={vm} />
         </Panel>

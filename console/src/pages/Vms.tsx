@@ -17,7 +17,8 @@ import { ImportVm } from "../vms/ImportVm";
 import { PendingMark } from "../vms/Pending";
 import { DeployAction } from "../vms/Templates";
 
-const stateOf = (vm: Vm): string => (vm.template ? "template" : vm.state);
+const stateOf = (vm: Vm): string =>
+  vm.away_at != null && vm.state === "stopped" ? "away" : vm.template ? "template" : vm.state;
 
 export function Vms({ cluster }: { cluster: Polled<Cluster> }): ReactNode {
   const vms = usePoll<Vm[]>("/v1/vms", EVERY_MS.list);
@@ -52,7 +53,7 @@ export function Vms({ cluster }: { cluster: Polled<Cluster> }): ReactNode {
                 </Empty>
               }
               keyOf={({ name }) => name}
-              textsOf={(vm) => [vm.name, stateOf(vm), vm.node, vm.group]}
+              textsOf={(vm) => [vm.name, stateOf(vm), vm.node, vm.group, vm.away_at]}
               sortBy={{
                 Name: (vm) => vm.name,
                 State: stateOf,
@@ -78,7 +79,11 @@ export function Vms({ cluster }: { cluster: Polled<Cluster> }): ReactNode {
                   </>
                 ),
                 Actions: (vm) =>
-                  vm.template ? <DeployAction template={vm} /> : <WorkloadActions kind="vms" it={vm} />,
+                  vm.template && vm.away_at == null ? (
+                    <DeployAction template={vm} />
+                  ) : (
+                    <WorkloadActions kind="vms" it={vm} />
+                  ),
               }}
             />
           )}

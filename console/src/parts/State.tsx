@@ -32,13 +32,20 @@ export function State({ is, text = is }: { is: string; text?: string }) {
 
 /** Adds why something is not as it should be, or how far its move has come. */
 export function StateOf({
-  it: { state, reason, moving, pending_changes, saved, template },
+  it: { state, reason, moving, pending_changes, saved, template, away_at },
 }: {
   it: { state: string; reason: string; moving?: Movement | null } & Pick<
     Vm,
-    "pending_changes" | "saved" | "template"
+    "pending_changes" | "saved" | "template" | "away_at"
   >;
 }) {
+  if (away_at != null && state === "stopped")
+    return (
+      <div>
+        <State is="away" />
+        <p className="subtle">At the site {away_at}</p>
+      </div>
+    );
   if (template) return <State is="template" />;
   const note = moving ? [`to ${moving.to}`, moving.progress].filter(Boolean).join("; ") : reason;
   const pending = pending_changes?.map(({ property }) => property).join(", ");

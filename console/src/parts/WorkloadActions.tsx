@@ -20,7 +20,8 @@ type DialogProps = Props & { onClose: () => void };
 export function WorkloadActions({ kind, it }: Props) {
   const [asked, ask] = useState<"stop" | "move">();
   const isOff = ["stopped", "offline"].includes(it.state);
-  const canStart = isOff || ["failed", "partially online"].includes(it.state);
+  const isAway = "away_at" in it && it.away_at != null;
+  const canStart = !isAway && (isOff || ["failed", "partially online"].includes(it.state));
   // A workload that finds no node is off, yet starts by itself later unless it is stopped.
   const canStop = !isOff || ("online" in it ? it.online : it.node != null);
   return (
@@ -33,7 +34,7 @@ export function WorkloadActions({ kind, it }: Props) {
           onClick={() => order(`Start ${it.name}`, "POST", path`/v1/${kind}/${it.name}/start`)}
         />
       )}
-      {!isOff && <Action verb="Move" needs="operate" on={it.name} onClick={() => ask("move")} />}
+      {!isOff && !isAway && <Action verb="Move" needs="operate" on={it.name} onClick={() => ask("move")} />}
       {canStop && <Action verb="Stop" needs="operate" on={it.name} onClick={() => ask("stop")} />}
       {asked === "move" && <MoveDialog kind={kind} it={it} onClose={() => ask(undefined)} />}
       {asked === "stop" && <StopDialog kind={kind} it={it} onClose={() => ask(undefined)} />}

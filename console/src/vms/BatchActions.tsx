@@ -6,6 +6,7 @@ import type { Schemas, Vm } from "../api/types";
 import { Choice, Dialog, DialogAction, type Opened, useTargets } from "../parts/Dialog";
 import { TextField } from "../parts/Fields";
 import { NAME_HELP } from "../snapshots/names";
+import { countedVms } from "./names";
 
 type BatchAction = Schemas["BatchAction"];
 
@@ -17,21 +18,27 @@ const VERBS: [BatchAction, string][] = [
   ["snapshot", "Snapshot"],
 ];
 
-const counted = (count: number): string => (count === 1 ? "1 VM" : `${count} VMs`);
+const fits = (action: BatchAction, vm: Vm): boolean =>
+  action === "snapshot" || (!vm.template && (action === "stop" || vm.away_at == null));
 
 export function BatchActions({ selected }: { selected: Vm[] }): ReactNode {
   return (
     <>
-      <span role="status">{counted(selected.length)} selected</span>
+      <span role="status">{countedVms(selected.length)} selected</span>
       {VERBS.map(([action, verb]) => {
-        const vms = selected.filter((vm) => !vm.template || action === "snapshot").map(({ name }) => name);
+        const vms = selected.filter((vm) => fits(action, vm)).map(({ name }) => name);
         return (
           <DialogAction
             key={action}
             verb={verb}
-            on={counted(vms.length)}
+            on={countedVms(vms.length)}
             needs="operate"
-            unavailable={vms.length === 0 && "Templates do not run."}
+            unavailable={
+              vms.length === 0 &&
+              (selected.every((vm) => vm.template)
+                ? "Templates do not run."
+                : "VMs that are at another site do not run here.")
+            }
             dialog={(opened) => <BatchDialog {...opened} action={action} vms={vms} />}
           />
         );

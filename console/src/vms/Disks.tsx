@@ -8,6 +8,7 @@ import { DialogAction } from "../parts/Dialog";
 import { List } from "../parts/List";
 import { Loaded } from "../parts/Loaded";
 import { Panel } from "../parts/Page";
+import { whileAway } from "./away";
 import { CdDialog, DiskDialog } from "./DeviceDialogs";
 import { devicesEveryMs, isLibvirt, nextDevice, type Properties } from "./devices";
 import { DiskActions } from "./DiskActions";
@@ -54,7 +55,8 @@ const sizeOf = ({ configured, running }: Row): number | undefined =>
 export function Disks({ vm, properties, usage }: Props): ReactNode {
   const polled = usePoll<VmDisk[]>(path`/v1/vms/${vm.name}/disks`, devicesEveryMs(vm));
   const disks = polled.data ?? [];
-  const unavailable = disks.some((disk) => disk.moving_to) && "Wait for the disk move, or cancel it.";
+  const unavailable =
+    whileAway(vm) || (disks.some((disk) => disk.moving_to) && "Wait for the disk move, or cancel it.");
   const adding = {
     on: `to ${vm.name}`,
     needs: "administer",

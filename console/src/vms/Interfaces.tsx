@@ -8,6 +8,7 @@ import { ConfirmAction, DialogAction } from "../parts/Dialog";
 import { List } from "../parts/List";
 import { Loaded } from "../parts/Loaded";
 import { Panel } from "../parts/Page";
+import { whileAway } from "./away";
 import { CardDialog, NicDialog } from "./DeviceDialogs";
 import { devicesEveryMs, devicesIn, isLibvirt, nextDevice, type Properties } from "./devices";
 import { LINKS, parseNic } from "./NicFields";
@@ -53,6 +54,7 @@ export function Interfaces(props: Props): ReactNode {
       verb="Add interface"
       on={`to ${vm.name}`}
       needs="administer"
+      unavailable={whileAway(vm)}
       dialog={(opened) => <NicDialog {...opened} vm={vm} property={nextDevice(vm, properties, "nic")} />}
     />
   );
@@ -105,6 +107,7 @@ function CardAction({ vm, nic }: { vm: Vm; nic: VmNic }): ReactNode {
       verb="Change"
       on={nic.name}
       needs="administer"
+      unavailable={whileAway(vm)}
       dialog={(opened) => <CardDialog {...opened} vm={vm} nic={nic} />}
     />
   );
@@ -118,12 +121,14 @@ function NicActions(device: { vm: Vm; property: string; value: string }): ReactN
         verb="Change"
         on={property}
         needs="administer"
+        unavailable={whileAway(vm)}
         dialog={(opened) => <NicDialog {...opened} {...device} />}
       />
       <ConfirmAction
         verb="Detach"
         on={property}
         needs="administer"
+        unavailable={whileAway(vm)}
         isDanger
         onConfirm={(title) => editVm(title, vm, { [property]: null })}
       >

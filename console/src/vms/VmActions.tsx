@@ -27,6 +27,32 @@ export function VmActions({ vm }: { vm: Vm }): ReactNode {
   const { name } = vm;
   const unlessStopped = !["stopped", "failed"].includes(vm.state) && "Stop it first.";
   const toggle = vm.state === "paused" ? "Resume" : "Pause";
+  const clone = (
+    <DialogAction
+      verb="Clone"
+      on={name}
+      needs="administer"
+      dialog={(opened) => <CloneVm {...opened} vm={name} />}
+    />
+  );
+  const remove = (
+    <DialogAction
+      verb="Remove"
+      on={name}
+      needs="administer"
+      isDanger
+      unavailable={unlessStopped}
+      dialog={(opened) => <RemoveVm {...opened} vm={name} isTemplate={!!vm.template} />}
+    />
+  );
+  if (vm.away_at != null)
+    return (
+      <div className="row">
+        {unlessStopped && <WorkloadActions kind="vms" it={vm} />}
+        {clone}
+        {remove}
+      </div>
+    );
   return (
     <div className="row">
       {vm.template ? <DeployAction template={vm} /> : <WorkloadActions kind="vms" it={vm} />}
@@ -88,12 +114,7 @@ export function VmActions({ vm }: { vm: Vm }): ReactNode {
         needs="administer"
         dialog={(opened) => <BackUpVm {...opened} vm={name} />}
       />
-      <DialogAction
-        verb="Clone"
-        on={name}
-        needs="administer"
-        dialog={(opened) => <CloneVm {...opened} vm={name} />}
-      />
+      {clone}
       <ConvertAction
         vm={vm}
         unavailable={unlessStopped || (!!vm.saved && "Start it and shut it down first.")}
@@ -117,14 +138,7 @@ export function VmActions({ vm }: { vm: Vm }): ReactNode {
         unavailable={unlessStopped}
         dialog={(opened) => <RenameVm {...opened} vm={name} />}
       />
-      <DialogAction
-        verb="Remove"
-        on={name}
-        needs="administer"
-        isDanger
-        unavailable={unlessStopped}
-        dialog={(opened) => <RemoveVm {...opened} vm={name} isTemplate={!!vm.template} />}
-      />
+      {remove}
     </div>
   );
 }

@@ -1,7 +1,8 @@
-// Checks a VM's name while it is typed. The API enforces the same rules.
+// The names of VMs, as they are typed and listed. The API enforces the same rules for a new name.
 import { EVERY_MS, usePoll } from "../api/poll";
 
 const BYTES_MAX = 64;
+const NAMES_SHOWN = 10;
 
 /** Why `name` cannot be used for a new VM, if it cannot. */
 export function useNameError(name: string): string | undefined {
@@ -17,3 +18,11 @@ export function useNameError(name: string): string | undefined {
 
 /** The names in a list that the user has typed. */
 export const namesIn = (text: string): string[] => text.split(/[\s,]+/).filter(Boolean);
+
+export const countedVms = (count: number): string => (count === 1 ? "1 VM" : `${count} VMs`);
+
+/** The first names of a list that may be long. */
+export function someOf(names: string[]): string {
+  const more = names.length - NAMES_SHOWN;
+  return names.slice(0, NAMES_SHOWN).join(", ") + (more > 0 ? ` and ${more} more` : "");
+}
