@@ -1,7 +1,7 @@
 // The snapshot schedules, with the state of their last run and of their replication.
 import type { ReactNode } from "react";
 import { path } from "../api/client";
-import { submit } from "../api/orders";
+import { order, submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Schedule } from "../api/types";
 import { describeCounts } from "../backups/counts";
@@ -10,7 +10,7 @@ import { ConfirmAction, DialogAction } from "../parts/Dialog";
 import { Empty } from "../parts/Empty";
 import { List } from "../parts/List";
 import { Loaded } from "../parts/Loaded";
-import { Panel } from "../parts/Page";
+import { Action, Panel } from "../parts/Page";
 import { Prose } from "../parts/Prose";
 import { State } from "../parts/State";
 import { interval } from "./interval";
@@ -119,6 +119,12 @@ function ScheduleActions({ schedule }: { schedule: Schedule }): ReactNode {
   const { name } = schedule;
   return (
     <div className="row">
+      <Action
+        verb="Run now"
+        on={name}
+        needs="administer"
+        onClick={() => order(`Run schedule ${name}`, "POST", path`/v1/snapshot-schedules/${name}/runs`)}
+      />
       <DialogAction
         verb="Edit"
         on={name}
