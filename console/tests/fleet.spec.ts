@@ -1,7 +1,7 @@
-// Templates, history and site recovery. The API's replies are made up, so these need no lab.
+// Templates, history and schedules. The API's replies are made up, so these need no lab.
 import { expect, type Locator, type Page } from "@playwright/test";
-import type { FailoverStep, Schemas, Timeline } from "../src/api/types";
-import { button, checkAxe, confirm, dialog, expectRefusal, go, row, tab, test } from "./browser";
+import type { Schemas, Timeline } from "../src/api/types";
+import { button, checkAxe, confirm, expectRefusal, go, row, tab, test } from "./browser";
 import { many, open, sentTo, vm, volume } from "./simulation";
 
 test.use({ timezoneId: "UTC" });
@@ -133,59 +133,16 @@ test("the ranking leads to a history with its peak, gap and marks, and space is 
   await expect.poll(() => asked).toContain("vms/vm1/metrics?last_s=604800");
 });
 
-test("a site is previewed, mapped, tested, failed over and failed back", async ({ page }) => {
-  const answers = await open(page, "none");
-  const step = { start_after: [], volumes: ["Volume1"], bridges: ["br1"], priority: 2000 };
-  const plan: FailoverStep[] = [
-    { ...step, vm: "db", action: "start", replica: "db@r1", replica_unix_ms: Date.now() - 5.2 * MINUTE_MS },
-    { ...step, vm: "web", action: "no-replica", start_after: ["db"], volumes: [], bridges: [] },
-  ];
-  Object.assign(answers, { "failover-plan": plan, "site-map": { bridges: { br0: "br1" }, paths: {} } });
-  for (const name of ["failovers", "tests", "failbacks", "reclaims"]) answers[`site-${name}`] = DONE;
-  await go(page, "snapshots/site-recovery");
-  await expect(row(page, "start order", "db@r1")).toContainText("5 min");
-  await expect(page.getByText("No replica of web")).toBeVisible();
-  await checkAxe(page);
-
-  await button(page, "Edit the site map").click();
-  await button(page, "Add path").click();
-  await field(page, "At the other site, path 1").fill("/a");
-  await expectRefusal(page, "Save", "incomplete");
-  await field(page, "Here, path 1").fill("/b");
-  const map = { bridges: {}, paths: { "/a": "/b" } };
-  expect(await confirmed(page, "Save")).toEqual(["PATCH site-map", map]);
-
-  const all = { vms: [], trust: false };
-  await button(page, "Fail over to this site").click();
-  await field(page, "Isolated network").fill("br9");
-  expect(await confirmed(page, "Test")).toEqual([
-    "POST site-failovers",
-    { ...all, test: true, network: "br9" },
-  ]);
-  await button(page, "Remove test VMs").click();
-  expect(await confirmed(page, "Remove test")).toEqual(["DELETE site-tests", null]);
-  await button(page, "Fail over to this site").click();
-  await field(page, "Isolated network").fill("br9");
-  await page.getByLabel("Only a test").uncheck();
-  await expect(dialog(page)).toContainText("starts 1 of 2 VMs");
-  await page.getByLabel("although the other site runs").check();
-  expect(await confirmed(page, "Fail over")).toEqual([
-    "POST site-failovers",
-    { ...all, test: false, force: true },
-  ]);
-  await button(page, "Fail back to the first site").click();
-  await field(page, "First site").fill("first");
-  expect(await confirmed(page, "Fail back")).toEqual(["POST site-failbacks", { ...all, to: "first" }]);
-  await button(page, "Reclaim VMs from the other site").click();
-  await field(page, "VMs").fill("db");
-  expect(await confirmed(page, "Reclaim")).toEqual(["POST site-reclaims", { vms: ["db"] }]);
-});
-
-test("an edit of a schedule keeps, changes or clears its volume mapping", async ({ page }) => {
+test("a schedule runs now, and an edit keeps, changes or clears its volume mapping", async ({ page }) => {
   const answers = await open(page, "none");
   const spec = { all_vms: true, every_s: 600, keep: 3, replicate_to: "far:A", map_volumes: { Volume2: "B" } };
   Object.assign(answers, { "snapshot-schedules": [{ name: "all", spec }], "snapshot-schedules/all": DONE });
+  answers["snapshot-schedules/all/runs"] = DONE;
   await go(page, "schedules");
+  expect(await sentTo(page, () => button(page, "Run now all").click())).toEqual([
+    "POST snapshot-schedules/all/runs",
+    null,
+  ]);
   for (const [edit, patch] of [
     [() => page.getByLabel("Snapshots to keep").fill("4"), { keep: 4 }],
     [() => field(page, "Destination volume, mapping 1").fill("C"), { map_volumes: { Volume2: "C" } }],

@@ -2,6 +2,8 @@
 import { useEffect, useReducer } from "react";
 import { EVERY_MS } from "../api/poll";
 import type { FailoverStep } from "../api/types";
+import { NOTHING } from "../format";
+import { countedVms } from "../vms/names";
 
 export const ACTIONS: Record<FailoverStep["action"], string> = {
   start: "start",
@@ -9,6 +11,7 @@ export const ACTIONS: Record<FailoverStep["action"], string> = {
   removed: "skip: removed",
   "no-replica": "skip: no replica",
   present: "skip: is here",
+  refused: "refused",
 };
 
 /** Keeps the ages current. While the other site is down, the plan does not change, so polling renders nothing. */
@@ -29,14 +32,39 @@ export function age(unixMs: number): string {
   return hours < 48 ? `${hours} h` : `${Math.floor(hours / 24)} days`;
 }
 
+export const having = (steps: FailoverStep[], ...actions: FailoverStep["action"][]): FailoverStep[] =>
+  steps.filter(({ action }) => actions.includes(action));
+
+/** Without the VMs that this cluster has already. The site's state says where those are. */
+export const outstanding = (steps: FailoverStep[]): FailoverStep[] =>
+  steps.filter(({ action }) => action !== "present");
+
+/** Which of the VM's writes would arrive. */
+export function writesOf({ action, lossless }: FailoverStep): string {
+  if (action === "removed" || action === "no-replica") return NOTHING;
+  return lossless ? "all" : "until the replica";
+}
+
+/** What these VMs would lose. */
+export function losses(steps: FailoverStep[]): string {
+  if (steps.length === 0) return "";
+  const lossy = steps.filter(({ lossless }) => !lossless);
+  if (lossy.length === 0) return "The other site responds, so no writes are lost.";
+  const times = lossy.flatMap((step) => step.replica_unix_ms ?? []);
+  const oldest = times.length > 0 ? ` The oldest replica is ${age(Math.min(...times))} old.` : "";
+  return `The writes since the last replica are lost for ${countedVms(lossy.length)}.${oldest}`;
+}
+
 export function summary(steps: FailoverStep[]): string {
-  const having = (action: FailoverStep["action"]): FailoverStep[] =>
-    steps.filter((it) => it.action === action);
-  const [started, created] = [having("start"), having("create")];
-  const times = [...started, ...created].flatMap((step) => step.replica_unix_ms ?? []);
-  return [
-    `A failover starts ${started.length} of ${steps.length} VMs, creates ${created.length} without starting them,`,
-    `and skips ${steps.length - started.length - created.length}, of which ${having("no-replica").length} for lack of a replica.`,
-    ...(times.length ? [`The oldest replica that it uses is ${age(Math.min(...times))} old.`] : []),
-  ].join(" ");
+  const count = (...actions: FailoverStep["action"][]): number => having(steps, ...actions).length;
+  const parts: [number, string][] = [
+    [count("start"), `starts ${countedVms(count("start"))}`],
+    [count("create"), `creates ${countedVms(count("create"))} without a start`],
+    [count("refused"), `refuses ${countedVms(count("refused"))}`],
+    [count("no-replica"), `skips ${countedVms(count("no-replica"))} without a replica`],
+    [count("removed"), `skips ${countedVms(count("removed"))} that the other site has removed`],
+  ];
+  const told = parts.filter(([vms]) => vms > 0).map(([, text]) => text);
+  if (told.length === 0) return "No VM is left to fail over.";
+  return `A failover ${new Intl.ListFormat("en").format(told)}. ${losses(having(steps, "start", "create", "refused"))}`;
 }
