@@ -75,6 +75,12 @@ impl Replicate {
         }
         let set = if resumed.is_empty() { newest_to_send(plan, &own)? } else { resumed };
         sets::check_complete(&set)?;
+        for part in &set {
+            // A newer snapshot has displaced it, and gets its own task.
+            if !transfer::pin(task, part)? {
+                return Ok(());
+            }
+        }
         let (destinations, label) = (statuses.of_set(task, plan, &set)?, set[0].label());
         replica.sending = Some(label.id);
         task.node().order_all(&db, Vec::from_iter(plan.recording(task, &plan.keys[1], replica)))?;

@@ -6,9 +6,10 @@ use super::sets::{self, Part};
 use super::store::Store;
 use crate::worker::{COPY_LIMIT_S, SHORT_LIMIT_S, follow_helper, in_helper};
 use crate::{Backend, Result, Running};
-use csv_api_client::model::{Retention, Role};
+use csv_api_client::model::{ProblemKind, Retention, Role};
 use csv_file_helper::files::Operation;
 use csv_file_helper::replication::{Link, LinkJob, Sources, Status, Token, Transfer, id_of};
+use csv_types::snapshot::RefusalKind;
 
 pub(crate) fn status(task: &Running, link: Link) -> Result<Status> {
     in_helper(task, "", Operation::Replication(Box::new(LinkJob::Status(link))), SHORT_LIMIT_S)
@@ -41,10 +42,22 @@ pub fn start<'a>(
     Ok((token, base, sources.unwrap_or_default().0))
 }
 
+/// Claims a snapshot for reading. Returns false if it has been pruned since it was listed, or is being pruned.
+pub(crate) fn pin(task: &Running, part: &Part) -> Result<bool> {
+    if let Err(problem) = task.claim([sets::reading(&part.volume, &part.label().name)]) {
+        task.check_wanted()?;
+        return if problem.kind == ProblemKind::Conflict { Ok(false) } else { Err(problem) };
+    }
+    match (Store { node: task, volume: &part.volume }).finish(&part.key(), &drop) {
+        Err(failure) if failure.is(RefusalKind::NotFound) => Ok(false),
+        found => Ok(found.map(|_| true)?),
+    }
+}
+
 /// It is incremental if the destination has one of `bases`, which are on the part's volume.
 pub(crate) fn push(
     task: &Running,
-    (part, bases): (&Part, Vec<Part>),
+    (part, mut bases): (&Part, Vec<Part>),
     (link, status): (Link, Status),
     keep: Option<Retention>,
 ) -> Result<()> {
@@ -55,9 +68,15 @@ pub(crate) fn push(
     if status.has(&snapshot) {
         return Ok(());
     }
-    let (token, base, sources) = start(task, (part, &bases), &status)?;
-    task.claim(base.into_iter().chain([part]).map(|part| sets::reading(volume, &part.label().name)))?;
-    let (store, old) = (Store { node: task, volume }, base.map(Part::key));
+    let (token, base, sources) = loop {
+        let (token, base, sources) = start(task, (part, &bases), &status)?;
+        match base.cloned() {
+            Some(base) if !pin(task, &base)? => bases.retain(|other| other.key() != base.key()),
+            base => break (token, base, sources),
+        }
+    };
+    task.claim([sets::reading(volume, &part.label().name)])?;
+    let (store, old) = (Store { node: task, volume }, base.as_ref().map(Part::key));
     let (diff, mut files, mut cursor) = (Diff { store, old, new: part.key(), sources }, Vec::new(), None);
     while let Some(next) = diff.page(cursor.as_deref())?.append_to(&mut files) {
         cursor = Some(next);
