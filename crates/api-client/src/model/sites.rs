@@ -38,6 +38,9 @@ pub struct RosterVm {
     /// When it was stopped, alone or with its cluster. An older replica lacks its last writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped_unix_ms: Option<u64>,
+    /// That cluster knows of no replicas of it, so it would start it after an outage without asking.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unguarded: bool,
 }
 
 /// The reply to a `SiteRoster`.
@@ -52,6 +55,8 @@ pub struct TakenVms {
     pub cluster: String,
     pub map: SiteMap,
     pub requests: Vec<SiteRequest>,
+    /// A failover is taking VMs over that are not listed yet, so this reply confirms nothing.
+    pub is_taking_over: bool,
 }
 
 /// A failover that waits for the other site to hand VMs over.

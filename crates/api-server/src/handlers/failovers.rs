@@ -107,7 +107,8 @@ impl Failover {
     }
 
     fn starts(&self, vm: &Candidate) -> bool {
-        !self.order.vms.is_empty() || vm.reported_action() == FailoverAction::Start
+        !self.order.vms.is_empty()
+            || [vm.reported_action(), vm.action(&self.db, self.contact(vm))].contains(&FailoverAction::Start)
     }
 
     fn skip(&self, vm: &Candidate) -> Option<Skip> {
@@ -317,6 +318,12 @@ impl Failover {
         if left.is_empty() {
             return Ok(());
         }
+        let task = batch.task;
+        task.with_claims(&[roster::taking_over_claim(task.id())], || self.use_replicas(batch, &left))
+    }
+
+    fn use_replicas(&self, batch: &mut Batch<'_>, left: &[String]) -> Result<()> {
+        let node = batch.task.node();
         // A transfer may have completed meanwhile, and its retention may have deleted the older replicas.
         let mut now = Failover::of_all(node, node.fresh_db()?, self.order.clone())?;
         now.vms.retain(|vm| {

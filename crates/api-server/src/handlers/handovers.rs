@@ -72,12 +72,12 @@ fn stop(call: &Call) -> Result<Change> {
     vms::stop(call, VmStop::default())
 }
 
-/// Starts a VM again whose chain stays here. The other site has not been asked to take it over.
+/// Starts a VM again whose chain stays here.
 fn resume(call: &Call) -> Result<Change> {
     let (db, _, id) = vm_of(call)?;
     let was_online = records::Handover::of(&db, id).is_some_and(|handover| handover.was_online);
     if custody::lost(&db, id).is_some_and(|lost| !lost.is_confirmed) {
-        call.node().order_unless_changed(&db, &[&Lost::key(id)], custody::taking_over(&db, id, None))?;
+        call.node().order_unless_changed(&db, &[&Lost::key(id)], custody::unreleasing(&db, id))?;
     }
     if !was_online {
         return Ok(false.into());

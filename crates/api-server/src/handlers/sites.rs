@@ -52,7 +52,13 @@ pub(crate) fn forget(call: &Call) -> Result<Change> {
     commands
         .chunks(RECORDS_PER_COMMIT)
         .try_for_each(|some| call.node().order_all(&db, some.to_vec()).map(drop))?;
-    Ok((!commands.is_empty()).into())
+    let untold = commands.first().and_then(|_| reporter::report_unguarded(&*call.api.node, &host).err());
+    Ok(Change::from(!commands.is_empty()).with_notes(untold.map(|problem| {
+        format!(
+            "warning: {host} could not be told ({}), so a failover there would start the VMs a second time",
+            problem.detail
+        )
+    })))
 }
 
 pub(crate) fn accept_roster(call: &Call, roster: SiteRoster) -> Result<TakenVms> {
@@ -66,14 +72,13 @@ pub(crate) fn accept_roster(call: &Call, roster: SiteRoster) -> Result<TakenVms>
         let is_its = |part: &Part| part.label().vm.as_ref().is_some_and(|vm| vm.id == Some(id));
         received.as_ref().map_or(true, |parts| parts.iter().any(is_its))
     };
-    let taken = roster::reply(&db, &roster);
     roster::reclaimed(&db, &roster).iter().try_for_each(|(id, lost)| sites::give_up(node, *id, lost))?;
     for commands in
-        roster::accept(&db, roster, node.view()?.now_unix_ms, has_replica)?.chunks(RECORDS_PER_COMMIT)
+        roster::accept(&db, roster.clone(), node.view()?.now_unix_ms, has_replica)?.chunks(RECORDS_PER_COMMIT)
     {
         node.order_all(&db, commands.to_vec())?;
     }
-    Ok(taken)
+    Ok(roster::reply(&*node.fresh_db()?, &roster))
 }
 
 pub(crate) fn get_map(call: &Call) -> Result<SiteMap> {

@@ -111,7 +111,11 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
     }
     // They would stay protected.
     csv_tasks::templates::check_not_template(machine, "removed without its disks")?;
-    Ok(call.node().order_all(&db, edits::removal(&db, machine)?)?.into())
+    let change = Change::from(call.node().order_all(&db, edits::removal(&db, machine)?)?);
+    let released = csv_tasks::sites::passes::release_replicas(call.node(), &db, db.vm_id(machine));
+    Ok(change.with_notes(
+        released.err().map(|problem| format!("warning: its replicas are still held: {}", problem.detail)),
+    ))
 }
 
 pub(crate) fn reboot(call: &Call) -> Result<Change> {

@@ -53,6 +53,20 @@ impl Watch {
         self.is_holding || has_just_returned(view) && !self.is_current(db, view)
     }
 
+    /// What the leader stores after the reply to a report from `sent_unix_ms`. A late reply confirms nothing, since that site may have
+    /// found this one silent meanwhile.
+    #[must_use]
+    pub fn answered(
+        &self,
+        db: &ClusterDb,
+        view: &GroupView,
+        sent_unix_ms: u64,
+        is_taking_over: bool,
+    ) -> Option<Watch> {
+        let new = Watch { host: self.host.clone(), unix_ms: sent_unix_ms, ..Watch::default() };
+        (new.is_current(db, view) && !(is_taking_over && self.holds(db, view))).then_some(new)
+    }
+
     /// What the leader stores for a watch that no response has renewed, if anything.
     #[must_use]
     pub fn renewed(&self, db: &ClusterDb, view: &GroupView, has_failed: bool) -> Option<Watch> {

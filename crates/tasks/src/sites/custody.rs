@@ -49,6 +49,13 @@ pub fn releasing(db: &ClusterDb, vm: Uuid, site: &str, (set, is_failover): (Uuid
     vec![handover.stored(vm), Lost { is_confirmed: false, ..Lost::to(site, count) }.stored(vm)]
 }
 
+/// The commands that undo [`releasing`], if the other site has not been asked to take the VM over. The count stays, so a failover from
+/// its last state still wins.
+#[must_use]
+pub fn unreleasing(db: &ClusterDb, vm: Uuid) -> Vec<Command> {
+    vec![Lost::removed(vm), Handover { sent: None, ..Handover::of(db, vm).unwrap_or_default() }.stored(vm)]
+}
+
 /// The set with the last state of a VM that was released, and has not been taken over here since.
 #[must_use]
 pub fn released(db: &ClusterDb, vm: Uuid) -> Option<Uuid> {

@@ -34,6 +34,12 @@ pub(super) fn schedules(db: &ClusterDb, vm: Uuid) -> impl Iterator<Item = Plan> 
         .filter(move |plan| plan.definition.vm_id == Some(vm))
 }
 
+/// The VMs that a schedule replicates to another site.
+pub(super) fn scheduled(db: &ClusterDb) -> BTreeSet<Uuid> {
+    let replicating = Plan::all(db).into_iter().filter(|plan| second_site(plan).is_some());
+    replicating.flat_map(|plan| plan.members(db, None)).filter_map(|plan| plan.definition.vm_id).collect()
+}
+
 /// Whether `host` has replicas of the VM, or is to get some. Only then may it request the VM.
 #[must_use]
 pub fn is_entrusted(db: &ClusterDb, vm: Uuid, host: &String) -> bool {

@@ -7,6 +7,8 @@ pub mod give;
 pub mod guards;
 pub mod isolation;
 pub mod map;
+#[cfg(test)]
+mod model;
 pub mod order;
 pub mod passes;
 pub mod plan;

@@ -100,10 +100,10 @@ pub(crate) fn delete_superseded(task: &Running, replica: &Label) -> Result<()> {
 }
 
 /// Releases the replicas from which the VM has failed over.
-pub(crate) fn release_replicas(task: &Running, db: &ClusterDb, vm: Uuid) -> Result<()> {
+pub fn release_replicas(node: &dyn Backend, db: &ClusterDb, vm: Uuid) -> Result<()> {
     let held = Origin::of(db, vm).unwrap_or_default().held;
     for (volume, key) in held.into_iter().filter(|(volume, _)| db.volumes.contains_key(volume)) {
-        match (Store { node: task, volume: &volume }).ask(Request::Hold { key, is_held: false }) {
+        match (Store { node, volume: &volume }).ask(Request::Hold { key, is_held: false }) {
             Err(failure) if failure.is(RefusalKind::NotFound) => {}
             other => drop(other?),
         }

@@ -40,7 +40,7 @@ pub enum Contact {
     /// The next report of this cluster is not overdue.
     Heard(Uuid),
     Silent,
-    /// It sends no reports, so it would neither be asked nor learn of a failover.
+    /// It does not know of the replicas here, so it would not wait for this site.
     Never,
 }
 
@@ -68,6 +68,7 @@ impl Candidate {
         let is_removed = self.record.as_ref().is_some_and(|record| record.removed_unix_ms.is_some());
         match cluster {
             _ if is_removed => Contact::Needless,
+            _ if self.reported().is_some_and(|vm| vm.is_unguarded) => Contact::Never,
             Some(own) if own == db.id && self.id().and_then(|id| lost(db, id)).is_none() => Contact::Needless,
             Some(other) if is_heard(db, view, other) => Contact::Heard(other),
             Some(other) if roster::reported_unix_ms(db, other).is_some() => Contact::Silent,
@@ -83,7 +84,7 @@ impl Candidate {
         let (detail, next) = match (contact, stopped.filter(|at| *at > taken_unix_ms && !accepts_loss)) {
             _ if order.force == Some(true) || order.test == Some(true) => return Ok(()),
             (Contact::Never, _) => (
-                "its site sends no reports here, so it may still be running there".to_owned(),
+                "its site does not know of this replica, and may be running it".to_owned(),
                 "Make sure that it is stopped there, and add --force.",
             ),
             (Contact::Silent, Some(at)) => (
@@ -138,7 +139,14 @@ impl Candidate {
                 && !is_outdated
                 && self.newest().and_then(|vm| vm.site_failovers) <= site_failovers(db, id)
         });
-        if is_present { FailoverAction::Present } else { self.reported_action() }
+        match (self.reported_action(), contact) {
+            _ if is_present => FailoverAction::Present,
+            // A planned move keeps a VM running, whatever its priority.
+            (FailoverAction::Create, Contact::Heard(_)) if self.reported().is_some_and(|vm| vm.online) => {
+                FailoverAction::Start
+            }
+            (action, _) => action,
+        }
     }
 
     #[must_use]
@@ -230,9 +238,14 @@ pub fn candidates(replicas: Vec<Part>, records: &[Record], volume: Option<&str>)
         let name = replicas.last()?.vm()?.name.clone();
         let (last, vm) = (replicas.last()?.label(), replicas.last()?.vm()?);
         // The last state of a failback does not show which cluster has got the VM.
-        let of_vm = records
-            .iter()
-            .filter(|of| Some(of.id) == vm.id && (Some(of.cluster) == vm.cluster || !last.is_received));
+        let has_it = |of: &Record| {
+            if last.is_received {
+                Some(of.cluster) == vm.cluster
+            } else {
+                of.vm.site_failovers > vm.site_failovers
+            }
+        };
+        let of_vm = records.iter().filter(|of| Some(of.id) == vm.id && has_it(of));
         let record = of_vm.max_by_key(|of| of.vm.site_failovers).cloned();
         Some((name.clone(), Candidate { name, replicas, record }))
     }));

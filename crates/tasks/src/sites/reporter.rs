@@ -92,14 +92,24 @@ pub fn report_now(node: &dyn Backend, host: &str, db: &ClusterDb) -> Result<()> 
     exchange(node, host, &roster::of(db, node.view()?.now_unix_ms), URGENT_LIMIT_S).map(drop)
 }
 
-/// The watch is renewed last, because that lets the remaining VMs start. It gets the time of the request, since a reply may be late.
+/// Tells a site that this one no longer waits for it, so that a failover there needs consent.
+pub fn report_unguarded(node: &dyn Backend, host: &str) -> Result<()> {
+    let mut roster = roster::of(&*node.fresh_db()?, node.view()?.now_unix_ms);
+    roster.vms.iter_mut().for_each(|vm| vm.is_unguarded = true);
+    exchange(node, host, &roster, URGENT_LIMIT_S).map(drop)
+}
+
+/// The watch is renewed last, because that lets the remaining VMs start.
 fn exchange(node: &dyn Backend, host: &str, roster: &SiteRoster, limit_s: u32) -> Result<Vec<SiteRequest>> {
-    let watch = Watch { host: host.to_owned(), unix_ms: node.view()?.now_unix_ms, ..Watch::default() };
+    let sent_unix_ms = node.view()?.now_unix_ms;
     let reply: TakenVms = super::post(node, (host, "/v1/site-rosters"), roster, limit_s)?;
     let db = node.fresh_db()?;
     roster::taken(&reply, host).iter().try_for_each(|(id, lost)| super::give_up(node, *id, lost))?;
     let map = reply.cluster.parse().ok().and_then(|cluster| node.to_store(&map::key_of(cluster), &reply.map));
-    let renewal = Watch::of(&db, host).and_then(|_| node.to_store(&watch_key(&db, host), &watch));
+    let view = node.view()?;
+    let renewed =
+        Watch::of(&db, host).and_then(|old| old.answered(&db, &view, sent_unix_ms, reply.is_taking_over));
+    let renewal = renewed.and_then(|new| node.to_store(&watch_key(&db, host), &new));
     node.order_all(&db, map.into_iter().chain(renewal).collect()).map(|_| reply.requests)
 }
 

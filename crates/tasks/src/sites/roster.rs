@@ -3,13 +3,16 @@
 use super::custody::{lost, site_failovers, taking_over};
 use super::order::Unmet;
 use super::records::{Lost, Origin, TestVm, VmRecord};
-use super::{map, requests};
+use super::{guards, map, requests};
 use crate::Result;
 use crate::edits::{is_active, is_wanted};
+use crate::kinds::Kind as _;
+use crate::kinds::recover_vm::RecoverVm;
 use crate::names::{self, uuid};
 use crate::snapshots::schedule::load;
 use csv_api_client::model::{RosterVm, SiteRoster, TakenVms};
 use csv_cluster::db::{Claim, ClusterDb, Command, Resource};
+use csv_cluster::groups::site_watch;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -48,6 +51,7 @@ impl Peer {
 /// This cluster's VMs. One that is being rebooted counts as running.
 #[must_use]
 pub fn of(db: &ClusterDb, now_unix_ms: u64) -> SiteRoster {
+    let scheduled = guards::scheduled(db);
     let is_shutting_down = db.nodes.values().any(|node| node.stops_with_all && node.stands());
     let claims = db.operations.running.values().flat_map(|task| &task.stage.claims);
     let restarting = Vec::from_iter(claims.filter(|claim| matches!(claim, Claim::Restart(_))));
@@ -69,6 +73,8 @@ pub fn of(db: &ClusterDb, now_unix_ms: u64) -> SiteRoster {
             start_after_agent_ms: Some(group.policy.start_after_agent_ms).filter(|ms| *ms > 0),
             site_failovers: site_failovers(db, db.vm_id(vm)),
             stopped_unix_ms: (!online || is_shutting_down).then_some(stopped_unix_ms),
+            is_unguarded: !scheduled.contains(&db.vm_id(vm))
+                && site_watch::guards(db, db.vm_id(vm)).is_empty(),
         })
     };
     SiteRoster {
@@ -79,7 +85,13 @@ pub fn of(db: &ClusterDb, now_unix_ms: u64) -> SiteRoster {
     }
 }
 
-/// The reply to a roster.
+/// A failover has this from before its last look at the reports. So it either sees a report, or the reply shows the failover.
+#[must_use]
+pub fn taking_over_claim(task: &str) -> Claim {
+    Claim::activity(&format!("the takeovers of the failover {task}"))
+}
+
+/// The reply to a roster. `db` must have recorded that already.
 #[must_use]
 pub fn reply(db: &ClusterDb, roster: &SiteRoster) -> TakenVms {
     let count =
@@ -94,6 +106,9 @@ pub fn reply(db: &ClusterDb, roster: &SiteRoster) -> TakenVms {
         site_failovers: taken,
         cluster: db.id.to_string(),
         map: map::of(db),
+        is_taking_over: db.operations.running.values().any(|task| {
+            task.kind == RecoverVm::NAME || task.stage.claims.contains(&taking_over_claim(&task.id))
+        }),
         requests: roster.cluster.parse().map(|cluster| requests::pending(db, cluster)).unwrap_or_default(),
     }
 }
