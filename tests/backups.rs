@@ -23,9 +23,13 @@ pub(crate) fn up(setup: Setup) -> Result<Lab> {
     Ok(lab)
 }
 
+/// What bash runs for `commands`, with the scenarios' functions.
+pub(crate) fn script(lab: &Lab, commands: &str) -> String {
+    format!("LAB={0}; . {0}/scenarios.sh; set -x; {commands}", lab.dir().display())
+}
+
 pub(crate) fn sh(lab: &Lab, node: &str, commands: &str) -> Result<String> {
-    let script = format!("LAB={0}; . {0}/scenarios.sh; set -x; {commands}", lab.dir().display());
-    lab.sh(node, &format!("exec bash -ec '{}'", script.replace('\'', r"'\''")))
+    lab.sh(node, &format!("exec bash -ec '{}'", script(lab, commands).replace('\'', r"'\''")))
 }
 
 /// Kills the csvd of n1 when `command` has done the work of a step, and waits until all tasks have ended.
