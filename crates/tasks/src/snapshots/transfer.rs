@@ -58,31 +58,48 @@ pub(crate) fn pin(task: &Running, part: &Part) -> Result<bool> {
 pub(crate) fn push(
     task: &Running,
     (part, mut bases): (&Part, Vec<Part>),
-    (link, status): (Link, Status),
+    (link, mut known): (Link, Status),
     keep: Option<Retention>,
 ) -> Result<()> {
-    let (snapshot, volume) = (part.view(task, Role::Administer), &part.volume);
     if let Some((host, vm)) = link.to.host.as_ref().zip(part.label().vm.as_ref().and_then(|vm| vm.id)) {
         crate::sites::guards::add(task, host, vm)?;
     }
-    if status.has(&snapshot) {
-        return Ok(());
-    }
-    let (token, base, sources) = loop {
-        let (token, base, sources) = start(task, (part, &bases), &status)?;
-        match base.cloned() {
-            Some(base) if !pin(task, &base)? => bases.retain(|other| other.key() != base.key()),
-            base => break (token, base, sources),
+    // Each further round has one base fewer. Either side may prune that of a relative until the transfer has begun.
+    while !known.has(&part.view(task, Role::Read)) {
+        let (token, base, sources) = start(task, (part, &bases), &known)?;
+        let base = base.cloned();
+        if base.as_ref().map_or(Ok(true), |base| pin(task, base))? {
+            let job = |transfer| LinkJob::Push {
+                link: link.clone(),
+                transfer,
+                status: known.clone(),
+                keep: keep.clone(),
+            };
+            let Err(problem) = send(task, (part, base.as_ref()), (token, sources), job) else { break };
+            let now = token
+                .base
+                .and_then(|id| status(task, link.clone()).ok().filter(|now| !now.snapshots.contains(&id)));
+            known = now.ok_or(problem)?;
         }
-    };
-    task.claim([sets::reading(volume, &part.label().name)])?;
-    let (store, old) = (Store { node: task, volume }, base.as_ref().map(Part::key));
+        bases.retain(|other| Some(other.key()) != base.as_ref().map(Part::key));
+    }
+    Ok(())
+}
+
+fn send(
+    task: &Running,
+    (part, base): (&Part, Option<&Part>),
+    (token, sources): (Token, Sources),
+    job: impl FnOnce(Box<Transfer>) -> LinkJob,
+) -> Result<()> {
+    task.claim([sets::reading(&part.volume, &part.label().name)])?;
+    let (store, old) = (Store { node: task, volume: &part.volume }, base.map(Part::key));
     let (diff, mut files, mut cursor) = (Diff { store, old, new: part.key(), sources }, Vec::new(), None);
     while let Some(next) = diff.page(cursor.as_deref())?.append_to(&mut files) {
         cursor = Some(next);
     }
-    let transfer = Box::new(Transfer { snapshot, token, diff: files, sources: diff.sources });
-    let job = LinkJob::Push { link, transfer, status, keep };
+    let snapshot = part.view(task, Role::Administer);
+    let job = job(Box::new(Transfer { snapshot, token, diff: files, sources: diff.sources }));
     let show = |_: &str, percent| task.show(format!("sending {}", part.label().name), percent);
     show("", None);
     follow_helper(task, "", Operation::Replication(Box::new(job)), COPY_LIMIT_S, &show)
