@@ -79,11 +79,7 @@ fn resume(call: &Call) -> Result<Change> {
     if custody::lost(&db, id).is_some_and(|lost| !lost.is_confirmed) {
         call.node().order_unless_changed(&db, &[&Lost::key(id)], custody::unreleasing(&db, id))?;
     }
-    if !was_online {
-        return Ok(false.into());
-    }
-    let started = vms::start(call)?;
-    call.node().order(records::Handover::default().stored(id)).map(|_| started)
+    if was_online { vms::start(call) } else { Ok(false.into()) }
 }
 
 impl Handover {

@@ -15,6 +15,7 @@ use csv_tasks::kinds::reboot::Reboot;
 use csv_tasks::kinds::remove_vm::RemoveVm;
 use csv_tasks::kinds::rename_vm::RenameVm;
 use csv_tasks::placement;
+use csv_tasks::sites::{custody, passes};
 
 pub(super) fn named<'a>(db: &'a ClusterDb, call: &Call) -> Result<&'a Resource> {
     names::machine(db, call.name()).map_err(Problem::not_found)
@@ -112,7 +113,7 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
     // They would stay protected.
     csv_tasks::templates::check_not_template(machine, "removed without its disks")?;
     let change = Change::from(call.node().order_all(&db, edits::removal(&db, machine)?)?);
-    let released = csv_tasks::sites::passes::release_replicas(call.node(), &db, db.vm_id(machine));
+    let released = passes::release_replicas(call.node(), &db, db.vm_id(machine));
     Ok(change.with_notes(
         released.err().map(|problem| format!("warning: its replicas are still held: {}", problem.detail)),
     ))
@@ -142,6 +143,7 @@ fn run(call: &Call, keeps_history: bool) -> Result<Change> {
     let (node, db) = (call.node(), call.node().fresh_db()?);
     let machine = named(&db, call)?;
     csv_tasks::templates::check_not_template(machine, "started")?;
+    node.order_all(&db, Vec::from_iter(custody::restarting(&db, db.vm_id(machine))))?;
     let (group, state) = (groups::named(&db, &machine.group)?, machine.status.state);
     if group.want_online
         && machine.want_online

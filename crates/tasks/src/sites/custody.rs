@@ -56,6 +56,18 @@ pub fn unreleasing(db: &ClusterDb, vm: Uuid) -> Vec<Command> {
     vec![Lost::removed(vm), Handover { sent: None, ..Handover::of(db, vm).unwrap_or_default() }.stored(vm)]
 }
 
+/// Whether a move has stopped the VM, and has not given it up.
+#[must_use]
+pub fn is_stopped_for_move(db: &ClusterDb, vm: Uuid) -> bool {
+    lost(db, vm).is_none() && Handover::of(db, vm).is_some_and(|handover| handover.was_online)
+}
+
+/// The command for a start of such a VM. A later move must not take it for one that is to run.
+#[must_use]
+pub fn restarting(db: &ClusterDb, vm: Uuid) -> Option<Command> {
+    is_stopped_for_move(db, vm).then(|| Handover::default().stored(vm))
+}
+
 /// The set with the last state of a VM that was released, and has not been taken over here since.
 #[must_use]
 pub fn released(db: &ClusterDb, vm: Uuid) -> Option<Uuid> {

@@ -1,10 +1,10 @@
 //! Where each VM is, as the API and the alerts show it. Nothing here does I/O.
 
-use super::custody::Absence;
+use super::custody::{self, Absence};
 use super::records::{Origin, TestVm, VmRecord};
 use super::roster::{Peer, Record};
 use super::{guards, plan};
-use crate::edits::is_active;
+use crate::edits::{is_active, is_wanted};
 use crate::names;
 use crate::snapshots::schedule::load;
 use csv_api_client::model::{Alert, AlertKind, Severity, Site, SitePeer, SitePlace, SiteVm};
@@ -20,16 +20,25 @@ const START: &str =
 
 fn shown(db: &ClusterDb, view: &GroupView, vm: &Resource) -> Option<SiteVm> {
     let id = db.vm_id(vm);
+    // After a crash, the database still has the state from before.
+    let runs =
+        is_active(db, vm) && db.groups.get(&vm.group).is_some_and(|group| db.group_owner_stands(group));
     let (place, site, advice) = if let Some(absence) = Absence::of(db, id) {
         (absence.place, Some(absence.site.clone()), absence.advice(&vm.name))
     } else if TestVm::of(db, id).is_some() {
         (SitePlace::Test, None, "Run `csvctl site remove-test`, or rename it to keep it.".to_owned())
-    } else if let Some(host) = site_watch::awaited(db, view, vm).filter(|_| !is_active(db, vm)) {
+    } else if let Some(host) = site_watch::awaited(db, view, vm).filter(|_| is_wanted(db, vm) && !runs) {
         (SitePlace::Waiting, Some(host), START.to_owned())
     } else if Origin::of(db, id).is_some() {
         (SitePlace::Guest, None, "Run `csvctl site failback` when its first site is ready.".to_owned())
     } else {
         (SitePlace::Here, Some(site_watch::guards(db, id).into_iter().next()?), String::new())
+    };
+    let is_stranded = custody::is_stopped_for_move(db, id) && !is_wanted(db, vm);
+    let advice = if is_stranded {
+        "A move has stopped it. If that has ended, repeat it, or start the VM.".to_owned()
+    } else {
+        advice
     };
     Some(SiteVm { vm: vm.name.clone(), place, site, advice })
 }
