@@ -215,7 +215,8 @@ fn fail_over(
     report(api, change, |name| match all.iter().find(|vm| vm.name == name) {
         _ if test => format!("{name}-test is running"),
         Some(vm) if vm.state == "stopped" => "created, and left stopped".to_owned(),
-        Some(_) | None => "running".to_owned(),
+        Some(_) => "running".to_owned(),
+        None => "moved here; see `csvctl vm list` for its present name".to_owned(),
     })
 }
 

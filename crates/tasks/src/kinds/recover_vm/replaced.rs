@@ -56,8 +56,8 @@ impl RecoverVm {
             return Ok(());
         };
         // If it cannot be shown, it is held.
-        let is_known = || {
-            let all = snapshots_of(task, db, id, &prefix(&self.name)).ok()?;
+        let is_known = |prefix: &str| {
+            let all = snapshots_of(task, db, id, prefix).ok()?;
             let (old, mut others): (Vec<Part>, Vec<Part>) =
                 all.into_iter().partition(|part| part.label().name == undo.name);
             others.retain(|part| Some(set_of(part.label())) == self.site.from_set);
@@ -66,7 +66,8 @@ impl RecoverVm {
                     && old.iter().all(|part| is_replicated(task, part, &others).unwrap_or(false)),
             )
         };
-        if is_known() != Some(true) {
+        // The VM may have had another name.
+        if ![&prefix(&self.name), ""].into_iter().any(|prefix| is_known(prefix) == Some(true)) {
             undo.hold(task, db)?;
             task.note([held_writes(&undo.name)]);
             task.event(
