@@ -1,5 +1,5 @@
 //! Deletes snapshots early on a full volume: first what restores have kept, then the spare ones of schedules, and last the bases of
-//! backups. Of the latter two, only those that hold space.
+//! backups. Only those that hold space are deleted.
 
 use super::schedule::Plan;
 use super::sets::{self, Inventory, Part};
@@ -76,10 +76,10 @@ pub(crate) fn make_room(task: &Running, volume: &str, volume_bytes: u64) -> Resu
         let others = kept
             .iter()
             .rev()
-            .filter(|other| overlap(part, other))
+            .filter(|other| overlap(part, other) && !(part.label().is_undo() && other.label().is_undo()))
             .take(COMPARISONS_MAX)
             .map(|other| Some(*other));
-        for other in others.chain(is_base(part).then_some(None)).filter(|_| !part.label().is_undo()) {
+        for other in others.chain((is_base(part) || part.label().is_undo()).then_some(None)) {
             if !holds_more(store, part, other, volume_bytes / WORTH_ONE_IN)? {
                 return Ok(false);
             }
