@@ -270,6 +270,10 @@ impl CloudInit {
     fn settings(&self, mac: Option<&str>) -> Vec<(&'static str, String)> {
         let mut vendor = self.copy.vendor_data();
         vendor.extend(self.user.as_ref().map(|name| ("user".to_owned(), json!({ "name": name }))));
+        // By default, root's keys only print that another user is to log in.
+        vendor.extend(
+            (self.user.as_deref() == Some("root")).then(|| ("disable_root".to_owned(), json!(false))),
+        );
         let mut files = vec![
             ("user-data", self.user_data.clone().unwrap_or_else(|| "#cloud-config\n{}\n".to_owned())),
             // User data overrides it.
@@ -335,6 +339,13 @@ mod tests {
 
     fn meta(settings: &CloudInit, of: (&str, &str)) -> Value {
         file(settings, of, "meta-data").parse().unwrap()
+    }
+
+    #[test]
+    fn root_can_log_in_only_if_it_is_the_user() {
+        let vendor = |user| file(&read(&[(USER, user)]).unwrap(), ("web", "u"), "vendor-data");
+        assert_eq!(vendor("ops"), "#cloud-config\n{\"user\":{\"name\":\"ops\"}}\n");
+        assert!(vendor("root").contains(r#""disable_root":false"#));
     }
 
     #[test]
