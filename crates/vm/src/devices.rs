@@ -90,3 +90,18 @@ pub(crate) fn reply(pending: Option<&str>) -> Value {
 pub fn is_named_qcow2(path: &std::path::Path) -> bool {
     path.extension().is_some_and(|extension| extension == "qcow2")
 }
+
+/// Operators may insert only `.iso` files, since a guest can read its CD. Any user could link such a name to another VM's disk.
+///
+/// # Errors
+/// `named` has that extension, and the file `real` that it leads to does not.
+pub fn check_iso(named: &std::path::Path, real: &std::path::Path) -> Result<(), String> {
+    let is_iso = |path: &std::path::Path| path.to_string_lossy().to_lowercase().ends_with(".iso");
+    if is_iso(real) || !is_iso(named) {
+        return Ok(());
+    }
+    Err(format!(
+        "{} is a link to a file that is no ISO image; an administrator can insert that by its own path",
+        named.display()
+    ))
+}

@@ -85,7 +85,13 @@ pub(super) fn run(
         DiskStep::IsSaved => return Ok(json!(work.check_not_saved().is_err())),
         DiskStep::DiscardSaved => return Ok(json!(work.discard_saved()?)),
         DiskStep::Edit(change) => work.edit(|text| libvirt::changed(text, change))?,
-        DiskStep::Check { path } => drop(work.existing(path)?),
+        DiskStep::Check { path } => {
+            work.existing(path)?;
+            // libvirt opens the file itself.
+            path.canonicalize()
+                .map_or(Ok(()), |real| csv_vm::devices::check_iso(path, &real))
+                .map_err(anyhow::Error::msg)?
+        }
         DiskStep::Rename => {
             work.edit(|text| relocated_definition(text, Some(&job.vm.name), &BTreeMap::new()))?
         }

@@ -4,6 +4,7 @@
 //! qcow2 that names any file of the node as well.
 
 use super::qcow2;
+use crate::devices::check_iso;
 use crate::devices::{LIMIT_MAX, is_named_qcow2};
 use csv_resource_api::api::Failure;
 use csv_resource_api::mounts::Volumes;
@@ -11,7 +12,7 @@ use csv_sys::proc::{Descriptor, Process};
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
 use std::io::{ErrorKind, Read};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -161,9 +162,13 @@ impl Disk {
         self.is_scsi_cd || self.bus == Bus::Sata && self.readonly
     }
 
-    /// As [`Disk::open`], but a CD that does not exist has no layers, which leaves its drive empty.
+    /// As [`Disk::open`], but a CD that does not exist or is disguised has no layers, which leaves its drive empty.
     pub(crate) fn open_if_present(&self, allow_block_devices: bool) -> Result<Vec<Layer>, Failure> {
-        if self.is_cd() && self.path.try_exists().is_ok_and(|exists| !exists) {
+        let is_absent = || self.path.try_exists().is_ok_and(|exists| !exists);
+        if self.is_cd()
+            && (is_absent()
+                || self.path.canonicalize().is_ok_and(|real| check_iso(&self.path, &real).is_err()))
+        {
             return Ok(Vec::new());
         }
         self.open(allow_block_devices)
@@ -197,6 +202,11 @@ impl Disk {
             return Err(Failure::Config(format!("the image {path} is empty")));
         }
         let (layer, mut base) = Layer::open(&self.path, self.format, self.readonly)?;
+        if self.is_cd() {
+            let real = std::fs::read_link(format!("/proc/self/fd/{}", layer.file.as_raw_fd()))
+                .map_err(Failure::new)?;
+            check_iso(&self.path, &real).map_err(Failure::Config)?;
+        }
         let mut layers = vec![layer];
         while let Some(next) = base {
             let (layer, below) = Layer::open(&next.0, next.1, true)?;
@@ -461,5 +471,19 @@ mod tests {
         drop(child.stdin.take());
         child.wait().unwrap();
         assert_eq!(found.len(), 1, "{found:?}");
+    }
+
+    #[test]
+    fn a_cd_is_not_a_link_to_a_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let cd = |target: &str, name: &str| {
+            std::fs::write(dir.path().join(target), [1; 4096]).unwrap();
+            std::os::unix::fs::symlink(target, dir.path().join(name)).unwrap();
+            Disk::parse("disk1", &format!("{},bus=sata,readonly=on", dir.path().join(name).display()))
+                .unwrap()
+        };
+        let (disguised, plain) = (cd("payroll.img", "a.ISO"), cd("debian.iso", "current.iso"));
+        assert!(matches!(disguised.open(false), Err(Failure::Config(text)) if text.contains("no ISO image")));
+        assert_eq!([disguised, plain].map(|cd| cd.open_if_present(false).unwrap().len()), [0, 1]);
     }
 }
