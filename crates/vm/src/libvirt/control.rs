@@ -50,7 +50,10 @@ impl Domain {
             if self.phase() != Some(Phase::Running) {
                 return Err(Failure::new("the guest does not run on this node now"));
             }
-            self.virsh.ask(&[*button, &self.here()?.uuid])?;
+            let uuid = &self.here()?.uuid;
+            if verb != "resume" || !self.wake(uuid)? {
+                self.virsh.ask(&[*button, uuid])?;
+            }
             if verb == "resume" {
                 self.agent.note_pause();
             }

@@ -515,10 +515,18 @@ impl Domain {
         Ok(())
     }
 
+    /// Wakes a guest that has suspended itself, and returns true if it had. libvirt neither resumes nor migrates one.
+    pub(super) fn wake(&self, uuid: &str) -> Result<bool, Failure> {
+        let sleeps =
+            self.virsh.state(uuid).is_ok_and(|state| state.is_some_and(|state| state.word == "pmsuspended"));
+        if sleeps { self.virsh.ask(&["dompmwakeup", uuid]).map(|_| true) } else { Ok(false) }
+    }
+
     /// The guest is asked to shut itself down, until it has or its time is over.
     fn shut_down(&mut self) -> Result<(), Failure> {
         let here = self.here()?.clone();
         let limit = self.settings.shutdown_timeout;
+        self.wake(&here.uuid)?;
         if self.virsh.state(&here.uuid).is_ok_and(|state| state.is_some_and(|state| state.is_paused())) {
             // A guest that does not run hears no button.
             self.virsh.ask(&["resume", &here.uuid])?;

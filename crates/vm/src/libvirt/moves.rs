@@ -91,6 +91,7 @@ impl Domain {
             Failure::Config(format!("uri is not the value returned by \"incoming\": {error}"))
         })?;
         let here = self.here()?.clone();
+        self.wake(&here.uuid)?;
         let state = self.virsh.state(&here.uuid)?;
         let state = state.filter(|state| matches!(state.word.as_str(), "running" | "paused"));
         let Some(state) = state.filter(|state| here.phase == Phase::Running && !state.is_between()) else {

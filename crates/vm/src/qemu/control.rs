@@ -65,7 +65,7 @@ impl Machine {
             "paths" => Ok(self.tell_paths()),
             "pause" => self.button("stop", "paused by an administrator"),
             "resume" => {
-                self.online_running()?;
+                self.online_running()?.wake()?;
                 self.unsave()?;
                 let resumed = self.button("cont", "resumed by an administrator")?;
                 self.kept_stopped = false;

@@ -483,7 +483,8 @@ impl Machine {
         let limit = self.config.shutdown_timeout;
         let running = self.running()?;
         running.watch.quiet(true);
-        if matches!(running.status()?.as_str(), "paused" | "io-error" | "suspended" | "postmigrate") {
+        running.wake()?;
+        if matches!(running.status()?.as_str(), "paused" | "io-error" | "postmigrate") {
             // A guest that does not run hears no button. Storage that is still lost stops it again.
             self.unsave()?;
             running.resume()?;

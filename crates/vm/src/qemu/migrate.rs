@@ -161,6 +161,7 @@ impl Machine {
             )));
         }
         let running = self.running()?;
+        running.wake()?;
         let was = running.status()?;
         if running.phase != Phase::Running || !matches!(was.as_str(), "running" | "paused") {
             return Err(Failure::new(format!("the guest cannot be migrated while it is \"{was}\"")));

@@ -150,6 +150,19 @@ impl Running {
         })
     }
 
+    /// Wakes a guest that has suspended itself. `cont` does nothing in that state, and QEMU does not save or migrate it.
+    pub(crate) fn wake(&self) -> Result<(), Failure> {
+        let deadline = Instant::now() + SLOW;
+        if self.status()? == "suspended" {
+            self.ask("system_wakeup", json!({}))?;
+            // QEMU's main loop does it after the reply.
+            while self.status()? == "suspended" && Instant::now() < deadline {
+                self.watch.wait(QUICK / 100);
+            }
+        }
+        Ok(())
+    }
+
     /// Stops the guest.
     pub(crate) fn stop(&self) -> Result<(), Failure> {
         self.ask_within("stop", json!({}), SLOW).map(drop)

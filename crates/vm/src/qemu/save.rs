@@ -222,6 +222,7 @@ impl Machine {
         })?;
         let running = self.running()?;
         running.watch.quiet(true);
+        running.wake()?;
         let was = running.status()?;
         let result = running.stop().and_then(|()| self.write_state(&path));
         let running = self.running()?;
