@@ -217,6 +217,33 @@ fn record_listing(
     recording(task, vm, directory, change)?.map_or(Ok(()), |command| task.node().order(command).map(drop))
 }
 
+/// Records which VMs no longer have any of the backups that the cluster knows of in a directory, and returns their names.
+pub fn record_missing(node: &dyn Backend, directory: &str) -> Result<Vec<String>> {
+    let db = node.fresh_db()?;
+    let present = std::collections::BTreeSet::from_iter(
+        list(node, &db, directory, None)?.iter().flatten().map(|listed| listed.shelf.vm),
+    );
+    let mut missing = Vec::new();
+    for (vm, id) in
+        crate::names::machines(&db).map(|vm| (vm, db.vm_id(vm))).filter(|(_, id)| !present.contains(id))
+    {
+        let Some(known) = states(&db, id).remove(directory).filter(|state| state.last_unix_ms.is_some())
+        else {
+            continue;
+        };
+        // A backup may have ended since the listing.
+        let change = |state: &mut BackupState| {
+            if state.last_unix_ms == known.last_unix_ms {
+                (state.last_unix_ms, state.damage) =
+                    (None, Some("all its backups have disappeared".to_owned()));
+            }
+        };
+        recording(node, id, directory, change)?.map(|command| node.order(command)).transpose()?;
+        missing.push(vm.name.clone());
+    }
+    Ok(missing)
+}
+
 /// Returns the names of the deleted backups. Those that another operation reads are left for the next time.
 pub fn prune(
     task: &Running,

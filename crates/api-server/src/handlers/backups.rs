@@ -72,11 +72,15 @@ pub(crate) fn verify(
     call: &Call,
     BackupVerification { directory, vm, backup, mibps }: BackupVerification,
 ) -> Result<Change> {
+    let mut missing = backups::record_missing(call.node(), &backups::directory(&directory)?)?;
+    missing.retain(|_| vm.is_none() && backup.is_none());
     let (directory, shelves) = select(call, &directory, vm.as_deref(), backup.as_ref())?;
     call.job(
         Job { title: format!("Verify backups in {directory}"), can_cancel: true, ..Job::default() },
         move |_, task| {
-            let (mut verified, mut damaged) = (0, Vec::new());
+            let mut damaged =
+                Vec::from_iter(missing.iter().map(|vm| format!("all of {vm}: they have disappeared")));
+            let mut verified = damaged.len();
             for shelf in &shelves {
                 let names = backup.as_ref().map_or_else(
                     || shelf.iter().map(|listed| listed.name.clone()).collect(),

@@ -174,6 +174,12 @@ impl BackUpVm {
         };
         let (target, shelf) = briefly(task, job)?;
         backups::remember_target(task, directory)?;
+        // The directory may have been emptied or replaced.
+        self.order
+            .initialize
+            .filter(|is_on| *is_on)
+            .map(|_| backups::record_missing(task, directory))
+            .transpose()?;
         task.node().store(IN_USE_KEY, &true)?;
         // A lower retention must relieve a full directory.
         self.prune(task);
