@@ -162,7 +162,7 @@ fn twenty_vms_fail_over_and_back_with_one_command_each() -> Result<()> {
     sites.run(SECOND, "the_second_site_is_prepared")?;
     sites.run(FIRST, "twenty_vms_are_replicated")?;
     let (first_counts, first_data) = (counts(FIRST, 1)?, sites.run(FIRST, "write_records 70; checksums")?);
-    sites.run(FIRST, "within 110 is_replicated_since ${EPOCHSECONDS}999")?;
+    sites.run(FIRST, "the_schedule_runs_again")?;
     sites.run(SECOND, "a_test_is_isolated_and_leaves_nothing")?;
 
     sites.crash(FIRST)?;
@@ -180,7 +180,7 @@ fn twenty_vms_fail_over_and_back_with_one_command_each() -> Result<()> {
     ensure!(sites.run(FIRST, "checksums")? == second_data, "the first site has other data");
     check_counts(&second_counts, &counts(FIRST, 3)?, (1, 1))?;
     sites.run(SECOND, "equal \"$(states)$(files -type f)\" $R/media/tools.iso")?;
-    sites.run(FIRST, "within 110 is_replicated_since ${EPOCHSECONDS}999")?;
+    sites.run(FIRST, "the_schedule_runs_again")?;
     for site in [FIRST, SECOND] {
         sites.run(site, "within 60 has_no_move_left")?;
     }
@@ -280,7 +280,7 @@ fn a_vm_fails_over_and_back_step_by_step() -> Result<()> {
         FIRST,
         "equal $(csvctl --json snapshot list | jq '.[] | select(.name == \"web@back\").own_bytes < 2097152') true",
     )?;
-    let back = sites.run(FIRST, &format!("csvctl site failover --volume Volume1 >&2; {state}"))?;
+    let back = sites.run(FIRST, &format!("csvctl site failover web --volume Volume1 >&2; {state}"))?;
     ensure!(
         back.starts_with(changed.trim()) && back.lines().skip(1).eq(guest.lines().skip(1)),
         "{back} instead of {changed} and {guest}"

@@ -234,7 +234,7 @@ twenty_writers_are_here() {
     fails alerted vm-failed-over
 }
 
-# A run replicates at once, although the interval is a day.
+# A run replicates at once, whatever the interval is.
 the_schedule_runs_again() {
     local now=${EPOCHREALTIME/./}
     csvctl snapshot schedule run dr
