@@ -133,15 +133,17 @@ def move(command: str, second: Lab, origin: Lab, target: Lab, *, tasks: bool) ->
     """Returns the downtime, and the time of the whole command."""
     written = await_write(origin)
     old = os.pidfd_open(int(qemu().name))
-    with ThreadPoolExecutor(1) as pool:
-        whole = pool.submit(second.seconds, f"csvctl {command}")
-        deadline = time.monotonic() + TIMEOUT_S
-        while not select.select([old], [], [], 1)[0]:
-            if whole.done() or time.monotonic() > deadline:
-                raise Failure(f"`{command}` has not stopped {VM}: {whole.exception()}")
-        stopped, stopped_unix_s = time.clock_gettime(time.CLOCK_BOOTTIME), time.time()
-        os.close(old)
-        seconds = whole.result()
+    pool = ThreadPoolExecutor(1)
+    whole = pool.submit(second.seconds, f"csvctl {command}")
+    # After an interruption, the labs are removed without waiting for the move.
+    pool.shutdown(wait=False)
+    deadline = time.monotonic() + TIMEOUT_S
+    while not select.select([old], [], [], 1)[0]:
+        if whole.done() or time.monotonic() > deadline:
+            raise Failure(f"`{command}` has not stopped {VM}: {whole.exception()}")
+    stopped, stopped_unix_s = time.clock_gettime(time.CLOCK_BOOTTIME), time.time()
+    os.close(old)
+    seconds = whole.result()
     started = int((qemu() / "stat").read_text().rpartition(")")[2].split()[19]) / os.sysconf("SC_CLK_TCK")
     if writes(target) < written:
         raise Failure(f"`{command}` has lost writes")
