@@ -25,6 +25,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
+/// No snapshot's name starts with it.
+const NO_NAME: &str = "/";
 /// How long a full volume may take to free the space of pruned replicas.
 const FREEING_LIMIT: Duration = Duration::from_secs(30);
 
@@ -206,6 +208,11 @@ pub(super) fn send(args: &SendArgs, target: &Target) -> Result<()> {
     sent.inspect_err(|_| drop(std::fs::remove_file(path)))
 }
 
+/// A volume may have thousands of snapshots, and a VM that moves here is down meanwhile.
+fn listed(api: &Api, volume: &str, prefix: &str) -> Result<Snapshots> {
+    api.get(&format!("/v1/snapshots{}", super::query(&[("volume", Some(volume)), ("prefix", Some(prefix))])))
+}
+
 /// The origin under which a stream's snapshot is stored, and the directory of its base. That stays the same snapshot while it is open,
 /// even if another takes its name.
 fn admit(
@@ -214,7 +221,11 @@ fn admit(
     mut origin: SnapshotOrigin,
     token: Token,
 ) -> Result<(SnapshotOrigin, Option<File>)> {
-    let snapshots = fetch(api, Some(volume), None)?.snapshots;
+    let mut snapshots =
+        listed(api, volume, origin.name.find('@').map_or("", |at| &origin.name[..=at]))?.snapshots;
+    if token.base.is_some_and(|id| snapshots.iter().all(|other| id_of(other) != id)) {
+        snapshots = listed(api, volume, "")?.snapshots;
+    }
     // Schedules of two clusters may have one name.
     if let Some(Owner::Schedule { id, .. }) = &origin.owner
         && snapshots
@@ -248,7 +259,7 @@ fn admit(
     let base = snapshots.iter().find(|other| id_of(other) == id).with_context(lacking)?;
     let directory = File::open(&base.directory).with_context(lacking)?;
     ensure!(
-        fetch(api, Some(volume), None)?.snapshots.iter().any(|other| other.origin == base.origin),
+        listed(api, volume, &base.origin.name)?.snapshots.iter().any(|other| other.origin == base.origin),
         lacking()
     );
     Ok((origin, Some(directory)))
@@ -258,7 +269,7 @@ pub(super) fn receive(args: &ReceiveArgs, target: &Target, json: bool) -> Result
     let config = target.enter()?;
     let api = Api::local(config.clone(), json);
     let Snapshots { snapshots, capable_volumes, unavailable_volumes, .. } =
-        fetch(&api, Some(&args.volume), None)?;
+        listed(&api, &args.volume, if args.status { "" } else { NO_NAME })?;
     if let Some((volume, why)) = unavailable_volumes.first_key_value() {
         bail!("{volume} is unavailable: {why}");
     }

@@ -76,7 +76,7 @@ pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
 /// if they may belong to the same sets.
 pub fn received(node: &dyn Backend, db: &ClusterDb, volume: &str, of: &Label) -> Result<Vec<Part>> {
     let list = |is_selected: &dyn Fn(&str) -> bool, prefix| {
-        let filter = Filter { prefix, with_check: true, ..Filter::default() };
+        let filter = Filter { prefix, with_check: of.schedule.is_some(), ..Filter::default() };
         let mut inventory = Inventory::query(node, db, is_selected, filter, &[volume.to_owned()]);
         inventory.parts.retain(|part| part.label().is_received);
         inventory.check_listed(&[volume.to_owned()]).map(|()| inventory.parts)
