@@ -77,7 +77,8 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     spawn("api-hardware", &api, |api| crate::new_vm::record_hardware(api))?;
     spawn("api-proxmox", &api, |api| csv_tasks::proxmox::record(&*api.node))?;
     spawn("api-sites", &api, |api| {
-        csv_tasks::sites::reporter::run(&api.node, |host, request| {
+        let saved = |db: &_| api.saved.get(db, &api.node.config().mount_dir).keys().cloned().collect();
+        csv_tasks::sites::reporter::run(&api.node, saved, |host, request| {
             if let Err(problem) = crate::handlers::handovers::serve(api, host, request) {
                 tracing::warn!(%problem, host, "a requested failover was not begun");
             }

@@ -41,6 +41,9 @@ pub struct RosterVm {
     /// That cluster knows of no replicas of it, so it would start it after an outage without asking.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unguarded: bool,
+    /// It has a saved state, and so cannot be handed over.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_saved: bool,
 }
 
 /// The reply to a `SiteRoster`.

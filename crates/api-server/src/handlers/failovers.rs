@@ -18,7 +18,7 @@ use csv_tasks::sites::roster::{self, Peer, Record};
 use csv_tasks::sites::{custody, isolation, map, order};
 use csv_tasks::snapshots::replica_set::{ReplicaSet, order_by_paths};
 use csv_tasks::snapshots::replicas;
-use csv_tasks::{Backend, LOOK_EVERY, volumes};
+use csv_tasks::{Backend, LOOK_EVERY, edits, volumes};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -111,6 +111,10 @@ impl Failover {
             || [vm.reported_action(), vm.action(&self.db, self.contact(vm))].contains(&FailoverAction::Start)
     }
 
+    fn runs_here(&self, vm: &Candidate) -> bool {
+        vm.id().and_then(|id| self.db.vm_by_id(id)).is_some_and(|own| edits::is_wanted(&self.db, own))
+    }
+
     fn skip(&self, vm: &Candidate) -> Option<Skip> {
         match if self.is_test() { vm.reported_action() } else { vm.action(&self.db, self.contact(vm)) } {
             FailoverAction::Removed => Some(Skip::Removed),
@@ -145,7 +149,13 @@ impl Failover {
             true => {
                 self.skip(vm).inspect(|why| left_out.entry(*why).or_default().push(vm.name.clone())).is_none()
             }
-            false => is_at_hand(vm) && named.contains(&vm.name),
+            false if !is_at_hand(vm) || !named.contains(&vm.name) => false,
+            // An earlier attempt has started it.
+            false if self.skip(vm) == Some(Skip::Present) && self.runs_here(vm) => {
+                left_out.entry(Skip::Present).or_default().push(vm.name.clone());
+                false
+            }
+            false => true,
         };
         self.vms = all.into_iter().filter(is_chosen).collect();
         let notes = Vec::from_iter(left_out.iter().rev().map(|(why, names)| why.note(names)));
@@ -233,14 +243,6 @@ impl Failover {
                 left.push(vm.name.clone());
                 continue;
             };
-            if let Some(other) = Request::open(&self.db, id) {
-                let next = format!("Wait for it with `csvctl task follow {}`.", other.task);
-                batch.fail(
-                    vm.name.clone(),
-                    Problem::new(ProblemKind::Conflict, "another failover has requested it", &next),
-                );
-                continue;
-            }
             let wanted = RequestedVm { start: !self.order.vms.is_empty(), volumes: vm.volumes() };
             let request = Request {
                 task: task.id().to_owned(),
@@ -249,10 +251,13 @@ impl Failover {
                 vm: wanted,
                 outcome: None,
             };
-            commands.extend(self.order.snapshot.is_none().then(|| request.stored(id)));
+            commands.extend(
+                (self.order.snapshot.is_none() && Request::open(&self.db, id).is_none())
+                    .then(|| request.stored(id)),
+            );
             awaited.push((&vm.name, cluster, id));
         }
-        store(node, &commands)?;
+        store(node, &commands).and_then(|()| node.fresh_db())?;
         let all = awaited.len();
         while !awaited.is_empty() {
             std::thread::sleep(LOOK_EVERY);
@@ -262,8 +267,19 @@ impl Failover {
                 roster::reported_unix_ms(&db, cluster) != roster::reported_unix_ms(&self.db, cluster)
             };
             awaited.retain(|&(name, cluster, id)| {
-                let outcome =
-                    Request::of(&db, id).filter(|own| own.task == task.id()).and_then(|own| own.outcome);
+                let own = Request::of(&db, id).filter(|own| own.task == task.id());
+                if own.is_none() && self.order.snapshot.is_none() {
+                    batch.fail(
+                        name.clone(),
+                        Problem::new(
+                            ProblemKind::Conflict,
+                            "another failover has requested it",
+                            "See `csvctl task list`.",
+                        ),
+                    );
+                    return false;
+                }
+                let outcome = own.and_then(|own| own.outcome);
                 match (outcome, has_answered(cluster), plan::is_heard(&db, &view, cluster)) {
                     (Some(outcome), ..) => batch.adopt(name, outcome),
                     (None, false, false) => left.push(name.clone()),

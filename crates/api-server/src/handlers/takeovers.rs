@@ -84,7 +84,7 @@ impl Offer {
         if let Some(Arrival { held, .. }) = self.arrival(&db) {
             let change = if self.order.vm.online && !step.check { vms::start(call)? } else { false.into() };
             // The reply that first said so may have been lost.
-            return Ok(change.with_notes(held.as_deref().map(held_writes)));
+            return Ok(change.with_notes(held.map(|snapshot| held_writes(&db, &snapshot))));
         }
         let set = ReplicaSet::all(self.replicas.clone()).pop().filter(ReplicaSet::is_complete).ok_or_else(|| {
             Problem::conflict("the snapshots that were sent for it are missing here; to send them again, first run `csvctl site reclaim` at the other site")

@@ -158,6 +158,19 @@ pub fn check_held(db: &ClusterDb, vm: &Resource) -> Result<()> {
     Err(Problem::new(ProblemKind::Conflict, detail, &absence.advice(&vm.name)))
 }
 
+/// Refuses a start that would wait for a site which does not respond.
+pub(crate) fn check_answered(db: &ClusterDb, vm: &Resource) -> Result<()> {
+    let is_awaited = |host: &String| {
+        site_watch::Watch::of(db, host).is_some_and(|watch| watch.is_holding && watch.is_unanswered)
+    };
+    let Some(host) = site_watch::guards(db, db.vm_id(vm)).into_iter().find(is_awaited) else { return Ok(()) };
+    let detail = format!(
+        "cannot start {}: since an outage, {host} has not confirmed that it has not failed over",
+        vm.name
+    );
+    Err(Problem::new(ProblemKind::Conflict, detail, super::state::START))
+}
+
 pub(crate) fn check_backup(db: &ClusterDb, view: &GroupView, vm: &Resource) -> Result<()> {
     check_held(db, vm)?;
     let Some(why) = site_watch::wait_reason(db, view, vm) else { return Ok(()) };

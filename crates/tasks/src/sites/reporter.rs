@@ -36,8 +36,9 @@ struct Duties {
     roster: SiteRoster,
 }
 
-/// `hand_over` gets the host and each of its requests, again with every reply until the request has ended.
-pub fn run(node: &Arc<dyn Backend>, hand_over: impl Fn(&str, SiteRequest)) -> ! {
+/// `hand_over` gets the host and each of its requests, again with every reply until the request has ended. `saved` returns the
+/// names of the VMs that have a saved state.
+pub fn run(node: &Arc<dyn Backend>, saved: impl Fn(&ClusterDb) -> BTreeSet<String>, hand_over: impl Fn(&str, SiteRequest)) -> ! {
     let (mut attempts, mut known) = (BTreeMap::<String, Attempt>::new(), None::<Duties>);
     loop {
         std::thread::sleep(POLL);
@@ -56,8 +57,10 @@ pub fn run(node: &Arc<dyn Backend>, hand_over: impl Fn(&str, SiteRequest)) -> ! 
             let _retried =
                 node.order_all(&db, guards::pruning(&db).into_iter().take(COMMANDS_PER_COMMIT).collect());
             let hosts = guards::hosts(&db);
-            let roster =
+            let mut roster =
                 if hosts.is_empty() { SiteRoster::default() } else { roster::of(&db, view.now_unix_ms) };
+            let saved = if hosts.is_empty() { BTreeSet::new() } else { saved(&db) };
+            roster.vms.iter_mut().for_each(|vm| vm.is_saved = !vm.online && saved.contains(&vm.name));
             Duties { db, hosts, roster }
         });
         attempts.retain(|host, _| hosts.contains(host));

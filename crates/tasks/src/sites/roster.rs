@@ -73,6 +73,7 @@ pub fn of(db: &ClusterDb, now_unix_ms: u64) -> SiteRoster {
             start_after_agent_ms: Some(group.policy.start_after_agent_ms).filter(|ms| *ms > 0),
             site_failovers: site_failovers(db, db.vm_id(vm)),
             stopped_unix_ms: (!online || is_shutting_down).then_some(stopped_unix_ms),
+            is_saved: false,
             is_unguarded: !scheduled.contains(&db.vm_id(vm))
                 && site_watch::guards(db, db.vm_id(vm)).is_empty(),
         })

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The host of the last failback.
 pub const FAILBACK_TO_KEY: &str = "site-failback-to";
-const START: &str =
-    "Restore the SSH connection. If you are sure that they have not failed over, run `csvctl site start`.";
+pub(super) const START: &str =
+    "Restore the SSH connection. If you are sure that no VM has failed over, run `csvctl site start`.";
 
 fn shown(db: &ClusterDb, view: &GroupView, vm: &Resource) -> Option<SiteVm> {
     let id = db.vm_id(vm);

@@ -79,7 +79,9 @@ impl RecoverVm {
         let [old_address, address] = [db.resources.get(&self.name).map(|vm| &vm.properties), Some(&new)]
             .map(|of| of?.get(cloud_init::ADDRESS));
         if let Some((old, new)) = old_address.zip(address).filter(|(old, new)| is_foreign && old != new) {
-            task.note([format!("warning: it has the address {new} from the other site, and had {old} here")]);
+            task.note([format!(
+                "warning: it has the address {new} from the other site, and had {old} before"
+            )]);
         }
         if let (Source::Backup { .. }, true) = (&self.source, is_foreign) {
             let is_mapped = |key: &&String| {

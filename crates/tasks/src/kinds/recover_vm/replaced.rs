@@ -14,9 +14,10 @@ use csv_vm::qemu::IDENTITY;
 
 /// The warning about an undo snapshot that was held.
 #[must_use]
-pub fn held_writes(snapshot: &str) -> String {
+pub fn held_writes(db: &ClusterDb, snapshot: &str) -> String {
     format!(
-        "warning: it has writes or edits here that were never replicated; they are in {snapshot}, which is held until you release it"
+        "warning: it has writes or edits at {} that were never replicated; they are in {snapshot}, which is held there until you release it",
+        db.name
     )
 }
 
@@ -69,10 +70,10 @@ impl RecoverVm {
         // The VM may have had another name.
         if ![&prefix(&self.name), ""].into_iter().any(|prefix| is_known(prefix) == Some(true)) {
             undo.hold(task, db)?;
-            task.note([held_writes(&undo.name)]);
+            task.note([held_writes(db, &undo.name)]);
             task.event(
                 "resource-warning",
-                format!("{}: {}", self.name, held_writes(&undo.name).trim_start_matches("warning: ")),
+                format!("{}: {}", self.name, held_writes(db, &undo.name).trim_start_matches("warning: ")),
             );
         }
         Ok(())
