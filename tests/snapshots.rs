@@ -336,8 +336,13 @@ tee "$0.input" | sh -c "$*"
 }
 
 /// The schedule `often` keeps two snapshots, but only its newest when the volume is full and the other one holds space.
-/// It continues meanwhile, or its newest would hold more and more.
+/// It continues meanwhile, or its newest would hold more and more. An undo snapshot that holds no space stays.
 fn a_full_volume_is_pruned(lab: &Lab) -> anyhow::Result<()> {
+    sh(
+        lab,
+        "n1",
+        "mkdir u; csvctl snapshot create empty u; echo only >u/copy; csvctl snapshot restore empty",
+    )?;
     sh(lab, "n1", "fallocate -l $(($(df --output=avail -m . | tail -n 1) - 14))M filler")?;
     wait::until("the early pruning", DEADLINE, || {
         sh(
@@ -348,6 +353,7 @@ fn a_full_volume_is_pruned(lab: &Lab) -> anyhow::Result<()> {
         sh(lab, "n2", "csvctl events | grep 'deleted early, because Volume1'").map(Some)
     })?;
     sh(lab, "n2", "cmp d/a $(ls .snapshots/often-*/d/a | tail -n 1)")?;
+    sh(lab, "n1", "grep -q only .snapshots/undo-*/u/copy")?;
     sh(lab, "n1", "test -d .snapshots/both; test -d .snapshots/large; rm filler").map(drop)
 }
 

@@ -53,6 +53,13 @@ damage_is_found_and_never_built_on() {
     refused '1 of 1 backups are damaged' snapshot verify --backups $B --mibps 500
     alerted copy-damaged
     equal "$(back_up web --keep 1 | jq -r .base) $(listed web length)" "null 1"
+    mkdir $LAB/away
+    mv $B/web.* $LAB/away
+    refused 'has no backup' backup verify $B
+    equal "$(csvctl --json backup status | jq '.[] | select(.vm == "web").backup_unix_ms')" null
+    alerted copy-damaged
+    mv $LAB/away/* $B
+    csvctl backup verify $B
     ! alerted copy-damaged
 }
 

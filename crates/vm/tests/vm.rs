@@ -59,6 +59,30 @@ fn a_machine_is_watched_paused_adopted_and_shut_down() {
 }
 
 #[test]
+fn a_guest_that_has_suspended_itself_is_woken() {
+    // Enters ACPI's S3 unless the byte 0x7e of the CMOS is set, which it sets first. Then it halts.
+    const SUSPEND_ONCE: &[u8] =
+        b"\xb0\x7e\xe6\x70\xe4\x71\x84\xc0\x75\x0b\xb0\x01\xe6\x71\xba\x04\x06\xb8\x00\x24\xef\xf4\xeb\xfd";
+    let lab = Lab::new();
+    let (node, image, mut sector) = (lab.node("n1"), lab.image("disk.img"), SUSPEND_ONCE.to_vec());
+    sector.resize(510, 0);
+    sector.extend([0x55, 0xaa]);
+    std::fs::File::options().write(true).open(&image).unwrap().write_all(&sector).unwrap();
+    let mut properties = lab.properties("sleeper", "", &[("disk", image.to_str().unwrap())]);
+    properties.retain(|(key, _)| !["kernel", "initrd", "cmdline"].contains(&key.as_str()));
+    let (mut vm, began) = (open(&node, "sleeper", &properties), Instant::now());
+    vm.online().unwrap();
+    while status(&mut *vm) != "suspended" {
+        assert!(began.elapsed() < PATIENCE, "the guest has not suspended itself");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    verb(&mut *vm, "resume", &none());
+    assert_eq!(status(&mut *vm), "running");
+    verb(&mut *vm, "kill", &none());
+    vm.offline().unwrap();
+}
+
+#[test]
 fn a_qemu_that_is_killed_is_reported_at_once_and_a_deaf_guest_is_killed() {
     let (lab, name) = (Lab::new(), "idle");
     let node = lab.node("n1");
