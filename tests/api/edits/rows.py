@@ -538,6 +538,15 @@ VMS = [
 
 SECOND_SITE = "sites.rs has a second site"
 SITES = [
+    Row("PATCH /v1/site", "/v1/site", {"start_unanswered": True}, bad={"start_unanswered": "maybe"}),
+    Row("POST /v1/site-starts", "/v1/site-starts"),
+    Row("DELETE /v1/site-peers/{host}", "/v1/site-peers/site2"),
+    Row(
+        "POST /v1/snapshots/{name}/transfers",
+        "/v1/snapshots/missing/transfers",
+        bad={"status": {}},
+        elsewhere="snapshots.rs replicates by hand",
+    ),
     Row(
         "PATCH /v1/site-map",
         "/v1/site-map",
@@ -606,6 +615,7 @@ SCHEDULES = [
         shown_at="/v1/snapshot-schedules",
         edits=[({"keep": 5}, "keep"), ({"keep_weekly": None}, "keep_weekly")],
     ),
+    missing("POST /v1/snapshot-schedules/{name}/runs", "/v1/snapshot-schedules/daily/runs", again=ANEW),
     Row("DELETE /v1/snapshot-schedules/{name}", "/v1/snapshot-schedules/daily"),
 ]
 
