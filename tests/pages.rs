@@ -13,9 +13,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
 /// Each of these has found a bug.
-const FIXED_SEEDS: [u64; 22] = [
-    5, 8, 11, 21, 34, 100, 112, 121, 145, 160, 163, 167, 179, 291, 457, 1077, 1169, 1416, 40055, 40063,
-    60017, 70386,
+const FIXED_SEEDS: [u64; 23] = [
+    5, 8, 11, 21, 34, 100, 112, 121, 145, 160, 163, 167, 179, 291, 457, 1077, 1169, 1416, 30016, 40055,
+    40063, 60017, 70386,
 ];
 const LOCAL_PROGRAMS: u64 = 40;
 const SOAK_SECONDS: u64 = 1800;

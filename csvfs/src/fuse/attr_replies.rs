@@ -150,7 +150,7 @@ impl AttrReplies {
             let (kernel, size) = (&shared.client.kernel, shown.attr.size);
             let is_ready = (!drops_zeros || kernel.drop_zeros_before(&inode, size))
                 && (is_truncation || kernel.raise_size(&inode, size, Instant::now()));
-            poll_while(|| inode.pages.lock().size.is_rising());
+            kernel.await_raises(&inode);
             if is_ready {
                 shared.apply_setattr(request, &inode, shown)
             } else {
@@ -185,7 +185,7 @@ impl Shared {
         }
         // A raise makes the kernel discard the reply, and with it a new owner or mode.
         let has_access = old.access == new.access || old.size >= new.size || kernel.fetch_attr(inode, None);
-        (has_access && kernel.raise_size(inode, new.size, reply.asked)).then(|| reply.bytes())
+        (has_access && kernel.raise_to_shown(inode, new.size, reply.asked)).then(|| reply.bytes())
     }
 
     /// Returns when the kernel has taken the reply. The mark that shows this is not kept for stat(2).

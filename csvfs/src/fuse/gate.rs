@@ -47,6 +47,8 @@ impl Gate {
     fn refresh(&self, inode: &Arc<Inode>, reply: impl FnOnce(Result<(), Errno>) + Send + 'static) {
         let (client, inode) = (self.client.clone(), inode.clone());
         self.pool.run(move || {
+            // A raise may be to a size from before a truncation, which the fetch must correct.
+            client.kernel.await_raises(&inode);
             let lease = client.attrs.generation(&inode);
             let refresh = inode.pages.lock().begin_refresh(lease);
             client.kernel.drop_attr(&inode);

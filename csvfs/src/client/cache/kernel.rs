@@ -131,7 +131,7 @@ impl KernelCache {
     /// Returns when the kernel has the size that was requested at `asked`, or a newer one.
     pub(crate) fn show_size(&self, inode: &Inode, size: u64, asked: Instant) -> bool {
         self.await_setattr(inode);
-        self.raise_size(inode, size, asked) && self.fetch_attr(inode, Some(size))
+        self.raise_to_shown(inode, size, asked) && self.fetch_attr(inode, Some(size))
     }
 
     /// Returns when the kernel has applied the SETATTR that is in progress now.
@@ -141,18 +141,47 @@ impl KernelCache {
         poll_while(|| pending() == Some(request));
     }
 
+    /// Returns when no raise is in progress.
+    pub(crate) fn await_raises(&self, inode: &Inode) {
+        poll_while(|| inode.pages.lock().size.is_rising());
+    }
+
     /// See [`KernelPages::raise_size`]. Call this after [`KernelCache::await_setattr`].
     pub(crate) fn raise_size(&self, inode: &Inode, size: u64, asked: Instant) -> bool {
+        self.try_raise(inode, size, asked, false) == Some(true)
+    }
+
+    /// As [`KernelCache::raise_size`], for a size that the coordinator has reported. If a smaller one was shown since, a fetch decides
+    /// between them, and makes the kernel discard the replies to earlier requests.
+    pub(crate) fn raise_to_shown(&self, inode: &Inode, mut size: u64, asked: Instant) -> bool {
+        loop {
+            match self.try_raise(inode, size, asked, true) {
+                Some(has_succeeded) => return has_succeeded,
+                None if self.fetch_attr(inode, None) => {
+                    size = inode.pages.lock().size.doubts(size).unwrap_or(size)
+                }
+                None => return false,
+            }
+        }
+    }
+
+    /// `None` if the size is in doubt.
+    fn try_raise(&self, inode: &Inode, size: u64, asked: Instant, may_be_outdated: bool) -> Option<bool> {
         if inode.pages.lock().size.has_at_least(size) {
-            return true;
+            return Some(true);
         }
         if !self.drop_zeros_before(inode, size) {
-            return false;
+            return Some(false);
         }
-        let Some(raise) = inode.pages.lock().size.begin_raise(size, asked) else { return true };
+        let mut pages = inode.pages.lock();
+        if may_be_outdated && pages.size.doubts(size).is_some() {
+            return None;
+        }
+        let Some(raise) = pages.size.begin_raise(size, asked) else { return Some(true) };
+        drop(pages);
         let is_raised = self.pages.get().is_some_and(|pages| pages.raise_size(inode, size));
-        inode.pages.lock().size.end_raise(raise, is_raised);
-        is_raised
+        inode.pages.lock().end_raise(raise, is_raised);
+        Some(is_raised)
     }
 
     /// See [`KernelPages::fetch_attr`].

@@ -20,7 +20,7 @@ pub(crate) struct KernelSize {
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct Raise {
-    size: u64,
+    pub(super) size: u64,
     shrinks: u64,
 }
 
@@ -51,6 +51,11 @@ impl KernelSize {
     /// A local truncation is about to be answered.
     pub(crate) fn truncated(&mut self, size: u64, now: Instant) {
         (self.confirmed, self.truncated) = (Some(size), Some(now));
+    }
+
+    /// The size that was shown last, if that is smaller. Another node may have truncated the file since `size` was read.
+    pub(crate) fn doubts(&self, size: u64) -> Option<u64> {
+        Some(self.last_shown).filter(|last| *last < size && !self.has_at_least(size))
     }
 
     pub(crate) fn has_at_least(&self, size: u64) -> bool {
@@ -107,6 +112,15 @@ mod tests {
         assert!(size.has_at_least(200) && !size.has_at_least(300));
         size.written(400);
         assert!(size.has_at_least(400));
+    }
+
+    #[test]
+    fn a_size_is_in_doubt_once_a_smaller_one_was_shown() {
+        let mut size = KernelSize::default();
+        [100, 200].into_iter().for_each(|shown| size.shown(shown));
+        assert_eq!(size.doubts(200), None);
+        size.shown(150);
+        assert_eq!([200, 150].map(|old| size.doubts(old)), [Some(150), None]);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! changes whenever any node changes the file.
 
 use super::freshness::Freshness;
-use super::kernel_size::KernelSize;
+use super::kernel_size::{KernelSize, Raise};
 use super::page_ends::PageEnds;
 use super::size_lease::SizeLease;
 
@@ -130,6 +130,12 @@ impl PageCache {
         self.size.shown(size);
     }
 
+    /// The size may be from before the last refresh.
+    pub(crate) fn end_raise(&mut self, raise: Raise, has_succeeded: bool) {
+        self.sizes.add(Some(raise.size));
+        self.size.end_raise(raise, has_succeeded);
+    }
+
     /// True if the helper process may be opening the file to wait for writeback.
     pub(crate) fn may_write_back(&self) -> bool {
         self.handles.mappers > 0 || self.write_backs > 0
@@ -167,6 +173,7 @@ impl PageCache {
         self.is_current(lease)
             && self.handles.writers == 0
             && self.refreshes == 0
+            && !self.size.is_rising()
             && self.sizes != Seen::Several
     }
 
