@@ -232,9 +232,22 @@ impl Granter {
             Mapped::Redirect(reason) => Ok(Tried::Redirect(reason)),
             Mapped::Plan(range, plan) => {
                 self.guards.block_idle(want.file, range, node).await;
-                Ok(if get.grant(range, plan) { Tried::Granted } else { Tried::Again })
+                if get.grant(range, plan) {
+                    return Ok(Tried::Granted);
+                }
+                drop(lock);
+                self.await_size(want.file).await.map(|()| Tried::Again)
             }
         }
+    }
+
+    /// Waits for an end-of-file right that was recalled. The recall is repeated, because its cause may have been withdrawn.
+    async fn await_size(&self, file: FileId) -> Result<(), Fail> {
+        let is_recalled = self.state.lock().layouts.file(file).awaits_size();
+        if let Some(eof) = self.sizes.eof(file).filter(|_| is_recalled) {
+            drop(self.guards.recall(file, ByteRange::new(eof.start, u64::MAX), None, false).await?);
+        }
+        Ok(())
     }
 
     /// Where grants to a node end: the one with the end-of-file right may have written behind the size that is known.

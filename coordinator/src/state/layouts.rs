@@ -63,6 +63,12 @@ impl FileLayout {
         self.eof.is_some() && !self.eof_recalls.is_empty()
     }
 
+    /// True if a node could take `size` for the file's, although it has written past it. A node keeps its own size only while it
+    /// `holds` the end-of-file right.
+    fn outdates(&self, size: u64, holds: bool) -> bool {
+        self.awaits_size() || !holds && self.pending.size > Some(size)
+    }
+
     pub(crate) fn owes_confirmation(&self) -> bool {
         !self.size_waiters.is_empty()
     }
@@ -93,6 +99,7 @@ pub(crate) struct Plan {
 #[derive(Debug)]
 struct PendingGet {
     call: CallRef,
+    file: FileId,
     map: Option<oneshot::Sender<ByteRange>>,
     plan: Option<Plan>,
 }
@@ -187,7 +194,7 @@ impl LayoutServer {
         if !sessions.begin_wait(call, Waits::Get(request)) {
             return Err(Errno::INTR);
         }
-        self.gets.insert(request, PendingGet { call, map: Some(sender), plan: None });
+        self.gets.insert(request, PendingGet { call, file, map: Some(sender), plan: None });
         self.step(sessions, Input::Get { request, node: call.node, file, range, access });
         Ok((request, limit))
     }
@@ -200,6 +207,14 @@ impl LayoutServer {
         request: RequestId,
         mapped: Option<(ByteRange, Plan)>,
     ) -> bool {
+        // The end-of-file right may have been recalled while its extension was mapped.
+        let is_outdated = |plan: &Plan| {
+            plan.eof.zip(self.gets.get(&request)).is_some_and(|(eof, &PendingGet { file, .. })| {
+                let holds = self.table.holds(eof.node, file, LAST_BYTE, Access::Exclusive);
+                self.file(file).outdates(plan.size, holds)
+            })
+        };
+        let mapped = mapped.filter(|(_, plan)| !is_outdated(plan));
         let (Some(get), Some((range, plan))) = (self.gets.get_mut(&request), mapped) else {
             self.gets.remove(&request);
             self.step(sessions, Input::MapFailed { request });
@@ -412,5 +427,23 @@ pub(crate) fn wire_extent(extent: &Extent) -> LayoutExtent {
         lun_offset: extent.lun_offset.map_or(0, |place| place.0),
         shared: extent.is_shared,
         hole: extent.lun_offset.is_none() && !extent.is_reserved,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mapped_size_is_outdated_by_a_recall_or_a_return() {
+        let eof = Some(Eof { node: NodeId(1), start: 0, alloc_end: 4096, since_seq: 1 });
+        let pending = Pending { size: Some(200), mtime: None };
+        let mut layout = FileLayout { eof, pending, ..FileLayout::default() };
+        assert!(!layout.outdates(100, true), "the holder keeps its own size");
+        layout.eof_recalls.insert(2);
+        assert!(layout.outdates(200, true), "a larger size may be in transit");
+        layout.eof = None;
+        assert!(layout.outdates(100, false));
+        assert!(!layout.outdates(200, false));
     }
 }
