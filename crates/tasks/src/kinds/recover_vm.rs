@@ -212,8 +212,12 @@ impl RecoverVm {
 
     fn definition(&self, db: &ClusterDb) -> Result<Vec<Command>> {
         let advice = match self.source {
-            Source::Backup { .. } => "Name the VM that it belongs to, or restore a backup under a new name with --as.",
-            Source::Replica { .. } => "Rename the VM of that name at this site with `csvctl vm rename`, or remove it.",
+            Source::Backup { .. } => {
+                "Name the VM that it belongs to, or restore a backup under a new name with --as."
+            }
+            Source::Replica { .. } => {
+                "Rename the VM of that name at this site with `csvctl vm rename`, or remove it."
+            }
         };
         let commands = restore_vm::definition(db, &self.name, &self.label, self.properties(db), advice)?;
         Ok(commands.into_iter().chain(self.policies(db)).collect())

@@ -83,9 +83,10 @@ impl Candidate {
         let accepts_loss = order.accept_loss == Some(true) || order.snapshot.is_some();
         let (detail, next) = match (contact, stopped.filter(|at| *at > taken_unix_ms && !accepts_loss)) {
             _ if order.force == Some(true) || order.test == Some(true) => return Ok(()),
-            (Contact::Heard(_), _) if self.reported().is_some_and(|vm| vm.is_saved) => {
-                ("it is saved, and its memory cannot be moved".to_owned(), "Start it at its site, or discard its saved state.")
-            }
+            (Contact::Heard(_), _) if self.reported().is_some_and(|vm| vm.is_saved) => (
+                "it is saved, and its memory cannot be moved".to_owned(),
+                "Start it at its site, or discard its saved state.",
+            ),
             (Contact::Never, _) => (
                 "its site does not know of this replica, and may be running it".to_owned(),
                 "Make sure that it is stopped there, and add --force.",

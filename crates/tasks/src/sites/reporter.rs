@@ -38,7 +38,11 @@ struct Duties {
 
 /// `hand_over` gets the host and each of its requests, again with every reply until the request has ended. `saved` returns the
 /// names of the VMs that have a saved state.
-pub fn run(node: &Arc<dyn Backend>, saved: impl Fn(&ClusterDb) -> BTreeSet<String>, hand_over: impl Fn(&str, SiteRequest)) -> ! {
+pub fn run(
+    node: &Arc<dyn Backend>,
+    saved: impl Fn(&ClusterDb) -> BTreeSet<String>,
+    hand_over: impl Fn(&str, SiteRequest),
+) -> ! {
     let (mut attempts, mut known) = (BTreeMap::<String, Attempt>::new(), None::<Duties>);
     loop {
         std::thread::sleep(POLL);

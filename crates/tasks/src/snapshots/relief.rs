@@ -6,7 +6,7 @@ use super::sets::{self, Inventory, Part};
 use super::store::{Failure, Filter, Store};
 use crate::backups::SNAPSHOT_MARK;
 use crate::{Result, Running};
-use csv_api_client::model::Retention;
+use csv_api_client::model::{ProblemKind, Retention};
 use csv_types::snapshot::{Change, DIRECTORY, FULL_PERCENT, RefusalKind};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -54,6 +54,14 @@ fn overlap(a: &Part, b: &Part) -> bool {
 
 /// Deletes the first snapshot that is worth it. Each schedule keeps its newest one.
 pub(crate) fn make_room(task: &Running, volume: &str, volume_bytes: u64) -> Result<()> {
+    match prune_first(task, volume, volume_bytes) {
+        // A schedule has deleted a snapshot while it was compared.
+        Err(problem) if problem.kind == ProblemKind::NotFound => prune_first(task, volume, volume_bytes),
+        outcome => outcome,
+    }
+}
+
+fn prune_first(task: &Running, volume: &str, volume_bytes: u64) -> Result<()> {
     let store = Store { node: task, volume };
     if store.room()?.is_freeing {
         return Ok(());
