@@ -335,14 +335,12 @@ tee "$0.input" | sh -c "$*"
     Ok(())
 }
 
-/// The schedule `often` keeps two snapshots, but only its newest when the volume is full and the other one holds space.
-/// It continues meanwhile, or its newest would hold more and more. An undo snapshot that holds no space stays.
+/// A full volume deletes an undo snapshot that holds space, and keeps one that holds none. The schedule `often` continues.
 fn a_full_volume_is_pruned(lab: &Lab) -> anyhow::Result<()> {
-    sh(
-        lab,
-        "n1",
-        "mkdir u; csvctl snapshot create empty u; echo only >u/copy; csvctl snapshot restore empty",
-    )?;
+    sh(lab, "n1", "mkdir u; csvctl snapshot create empty u")?;
+    for change in ["echo only >u/copy", "put u/bulk 0 512"] {
+        sh(lab, "n1", &format!("{change}; csvctl snapshot restore empty"))?;
+    }
     sh(lab, "n1", "fallocate -l $(($(df --output=avail -m . | tail -n 1) - 14))M filler")?;
     wait::until("the early pruning", DEADLINE, || {
         sh(
@@ -350,7 +348,7 @@ fn a_full_volume_is_pruned(lab: &Lab) -> anyhow::Result<()> {
             "n1",
             "put d/a 0 256; until cmp -s d/a $(ls .snapshots/often-*/d/a | tail -n 1); do sleep 0.2; done",
         )?;
-        sh(lab, "n2", "csvctl events | grep 'deleted early, because Volume1'").map(Some)
+        sh(lab, "n2", "csvctl events | grep 'undo-.* deleted early, because Volume1'").map(Some)
     })?;
     sh(lab, "n2", "cmp d/a $(ls .snapshots/often-*/d/a | tail -n 1)")?;
     sh(lab, "n1", "grep -q only .snapshots/undo-*/u/copy")?;

@@ -212,6 +212,8 @@ a_full_volume_can_be_left() {
     add web $V/web.img
     csvctl vm snapshot web manual
     back_up web
+    # Only an undo snapshot that holds space is deleted early.
+    put $V/web.img 0 64
     csvctl vm restore web manual
     fallocate -l $(($(df -BM --output=avail $V/ | tail -n 1 | tr -dc 0-9) - 12))M $V/filler
     within 60 has_no_undo

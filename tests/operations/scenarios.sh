@@ -161,6 +161,7 @@ prune_snapshots_prepare() {
     echo data >$W/notes
     csvctl snapshot delete notes || true
     csvctl snapshot create notes $W/notes
+    head -c 4M /dev/urandom >$W/notes
     csvctl snapshot restore notes
 }
 prune_snapshots_run() { fallocate -l $(($(df -BM --output=avail $W/ | tail -n 1 | tr -dc 0-9) - 12))M $W/filler; eventually has_no_undo; }
