@@ -19,7 +19,7 @@ const NOTICES: Record<Exclude<SitePlace, "here">, Notice> = {
   waiting: {
     variant: "danger",
     title: (count, sites) => `${count} not started after an outage: no response from ${sites}`,
-    text: "They may have failed over meanwhile. Restore the SSH connection, and they start by themselves if they have not.",
+    text: "They may have failed over meanwhile. Restore the SSH connection, and they start automatically if they have not.",
     action: (_, vms) => <StartWaiting vms={vms} />,
   },
   returning: {

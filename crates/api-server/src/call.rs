@@ -99,7 +99,7 @@ pub(crate) trait Work: FnOnce(&Api, &Running) -> Result<()> + Send + 'static {}
 impl<F: FnOnce(&Api, &Running) -> Result<()> + Send + 'static> Work for F {}
 
 impl Call {
-    /// For work that the cluster begins by itself.
+    /// For work that the cluster begins automatically.
     pub(crate) fn internal(api: &Arc<Api>, user: String) -> Call {
         Call {
             api: api.clone(),

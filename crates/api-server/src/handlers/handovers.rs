@@ -1,4 +1,4 @@
-//! Hands VMs over to another site, for a failback or for that site's failover. Each chain of VMs moves by itself:
+//! Hands VMs over to another site, for a failback or for that site's failover. Each chain of VMs moves independently:
 //!
 //! 1. Its changes are sent while it runs, and the other site checks that it can take it.
 //! 2. It stops, and its last changes are sent. One commit for each VM records that, and that only the other site may start it.

@@ -305,7 +305,7 @@ pub(crate) fn run(call: &Call) -> Result<Change> {
                 let failure = Problem::new(
                     ProblemKind::Conflict,
                     detail,
-                    "Fix the causes; the schedule retries by itself.",
+                    "Fix the causes; the schedule retries automatically.",
                 );
                 return if failed.is_empty() { Ok(()) } else { Err(failure) };
             }
