@@ -22,7 +22,7 @@ use base qw(PVE::Storage::DirPlugin);
 # Versions of Proxmox's storage interface: that of Proxmox VE 8.0, and the newest that this file was written for.
 use constant {
     API_OLDEST => 10,
-    API_NEWEST => 15,
+    API_NEWEST => 17,
 };
 
 use constant RAW_IMAGE => __PACKAGE__ . '::RawImage';
@@ -221,12 +221,13 @@ sub free_image {
     return $class->SUPER::free_image($storeid, $scfg, $volname, @more);
 }
 
-# Returns undef for everything that DirPlugin handles alone. ISO images and backups have the format `raw` too.
+# Returns undef for everything that DirPlugin handles alone. ISO images and backups have the format `raw` too. From version 17
+# of the interface on, the type of a guest's image is no longer `images`.
 sub raw_image {
     my ($class, $scfg, $volname) = @_;
 
     my ($type, $format) = ($class->parse_volname($volname))[0, 6];
-    return undef if $type ne 'images' || $format ne 'raw';
+    return undef if $type !~ m/\A(?:images|vm-vol|vm-state|ct-vol)\z/ || $format ne 'raw';
     return RAW_IMAGE->new($scfg, scalar($class->SUPER::filesystem_path($scfg, $volname)));
 }
 

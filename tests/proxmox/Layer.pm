@@ -31,6 +31,8 @@ sub load {
     unshift @INC, \&storage_that_looks_here, grep { -d } map { "$SOURCE/$_/src" } qw(pve-storage pve-common);
     push @INC, \&nothing;
     require PVE::Storage;
+    no warnings 'once';
+    *PVE::RPCEnvironment::is_worker = sub { 0 };
 }
 
 sub plugin {
@@ -96,7 +98,7 @@ sub stand_ins {
         }
 
         package PVE::Storage;
-        sub APIVER { return 15 }
+        sub APIVER { return 17 }
 
         package PVE::Storage::Plugin;
         my $private = { plugins => {} };
@@ -110,7 +112,8 @@ sub stand_ins {
         sub parse_volname {
             my ($directory, $name, $format) = $_[1] =~ m!\A(\w+)/(.+\.(\w+))\z! or die "no volume: $_[1]\n";
             return ('iso', $name, (undef) x 4, 'raw') if $directory eq 'iso';
-            return ('images', $name, $directory, undef, undef, scalar($name =~ m/^base-/), $format);
+            my $type = $_[0]->api() < 17 ? 'images' : $name =~ m/^vm-\d+-state-/ ? 'vm-state' : 'vm-vol';
+            return ($type, $name, $directory, undef, undef, scalar($name =~ m/^base-/), $format);
         }
         sub get_subdir { return "$_[1]->{path}/" . ($_[1]->{'content-dirs'}->{images} // 'images') }
         sub get_formats { return { default => $_[1]->{format} // 'raw', valid => { raw => 1, qcow2 => 1 } } }

@@ -115,10 +115,12 @@ subtest 'an entry needs the volume only' => sub {
 };
 
 subtest 'versions of the storage interface' => sub {
-    for my $case ([9, 10], [10, 10], [11, 11], [15, 15], [16, 15]) {
+    for my $case ([9, 10], [10, 10], [11, 11], [15, 15], [16, 16], [17, 17], [18, 17]) {
         my ($theirs, $ours) = @$case;
         local *PVE::Storage::APIVER = sub { $theirs };
         is($PLUGIN->api(), $ours, "Proxmox has $theirs");
+        ok($PLUGIN->raw_image($scfg, "100/vm-100-$_.raw"), "and $_ is a raw image") for qw(disk-0 state-before);
+        ok(!$PLUGIN->raw_image($scfg, 'iso/debian.iso'), 'and a CD is none');
     }
 };
 
@@ -259,7 +261,8 @@ END
     my $qcow2 = PVE::Storage::vdisk_alloc($cfg, 'vol1', 100, 'qcow2', undef, 1024);
     is("$raw $qcow2", 'vol1:100/vm-100-disk-0.raw vol1:100/vm-100-disk-0.qcow2', 'images are made');
     is(PVE::Storage::path($cfg, $raw), "$volume/images/100/vm-100-disk-0.raw", 'path of an image');
-    is_deeply([PVE::Storage::path_to_volume_id($cfg, PVE::Storage::path($cfg, $raw))], ['images', $raw], 'and back');
+    my $type = $PLUGIN->api() < 17 ? 'images' : 'vm-vol';
+    is_deeply([PVE::Storage::path_to_volume_id($cfg, PVE::Storage::path($cfg, $raw))], [$type, $raw], 'and back');
     my $images = PVE::Storage::vdisk_list($cfg, 'vol1', 100)->{vol1};
     is_deeply({ map { @$_{qw(volid size)} } @$images }, { $raw => 1 << 20, $qcow2 => 1 << 20 }, 'images are listed');
 

@@ -26,6 +26,7 @@ my ($dir) = Cwd::realpath(tempdir(CLEANUP => 1)) =~ m/(.+)/;
 my $volume = "$dir/Volume1";
 my $scfg = { type => 'csvfs', volume => 'Volume1', path => $volume };
 my ($DISK, $BASE) = ('100/vm-100-disk-0.raw', '900/base-900-disk-0.raw');
+my $IMAGE_TYPE = $PLUGIN->api() < 17 ? 'images' : 'vm-vol';
 my $image = "$volume/images/$DISK";
 # Installations find their snapshots by this name, so it must never change.
 my $PREFIX = 'pve-vm-100-disk-0-95f8f1e9ca69@';
@@ -205,7 +206,7 @@ case 'a snapshot that fails' => sub {
 
 case 'reading and deleting' => sub {
     existing(s1 => {}, s10 => {});
-    is_deeply([$PLUGIN->filesystem_path($scfg, $DISK, 's1')], ["$volume/.snapshots/${PREFIX}s1/images/$DISK", 100, 'images'], 'path');
+    is_deeply([$PLUGIN->filesystem_path($scfg, $DISK, 's1')], ["$volume/.snapshots/${PREFIX}s1/images/$DISK", 100, $IMAGE_TYPE], 'path');
     like(error_of('rename_snapshot', $DISK, 's1', 's2'), qr/keep their names/, 'no renaming');
     call('volume_snapshot_delete', $DISK, 's1') for 1, 2;
     is_deeply(changes(), ["snapshot delete ${PREFIX}s1 --volume Volume1"], 'a deletion can be repeated');
