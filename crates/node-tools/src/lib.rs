@@ -16,6 +16,7 @@ pub mod open_files;
 pub mod repair;
 pub mod request;
 pub mod rolling_update;
+pub mod services;
 pub mod setup;
 pub mod terminal;
 #[cfg(any(test, feature = "testbed"))]

@@ -3,6 +3,7 @@
 
 use crate::terminal::Bar;
 use anyhow::bail;
+use csv_cluster::db::ClusterDb;
 use csv_cluster::db::volume::health::move_refusal;
 use csv_resource_host::types::holders::{self, Holder};
 use csv_sys::proc::Process;
@@ -32,13 +33,13 @@ fn refuse_with_immovable_volume(config: &LocalConfig) -> anyhow::Result<()> {
                 volume.name
             );
         }
-        refuse_as_only_path(config, &volume.name)?;
+        refuse_as_only_path(config, &db, &volume.name)?;
     }
     Ok(())
 }
 
-/// Guests on other nodes cannot do without the only node that reaches their LUN.
-fn refuse_as_only_path(config: &LocalConfig, volume: &str) -> anyhow::Result<()> {
+/// Guests and services on other nodes cannot do without the only node that reaches their LUN.
+fn refuse_as_only_path(config: &LocalConfig, db: &ClusterDb, volume: &str) -> anyhow::Result<()> {
     let state = csv_api_client::client::ask_socket(
         &crate::node::socket(config),
         &Request::State { volume: Some(volume.to_owned()) },
@@ -58,11 +59,21 @@ fn refuse_as_only_path(config: &LocalConfig, volume: &str) -> anyhow::Result<()>
     // This node's own guests move to those nodes, or lose the volume here.
     let guests =
         BTreeSet::from_iter(open.guests().map(|(guest, holder)| format!("{guest} on {}", holder.node)));
+    let (kind, guests) = if guests.is_empty() {
+        let services = crate::services::running_from(db, &config.mount_dir, volume, &open).map_err(|why| {
+            anyhow::anyhow!(
+                "only this node reaches the LUN of {volume}, and services may be running from it: {why}. Try again, or use --force"
+            )
+        });
+        ("services", services?)
+    } else {
+        ("guests", guests)
+    };
     if guests.is_empty() {
         return Ok(());
     }
     bail!(
-        "only this node reaches the LUN of {volume}, so these running guests would lose their storage: {}. Restore another \
+        "only this node reaches the LUN of {volume}, so these running {kind} would lose their storage: {}. Restore another \
          node's path or shut them down; use --force to stop the node anyway",
         holders::list(guests.into_iter().collect())
     )

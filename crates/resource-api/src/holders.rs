@@ -9,8 +9,7 @@ use std::{fmt, fs};
 /// Names told.
 const NAMES_MAX: usize = 8;
 
-/// In the environment of all that a resource host or a task has started.
-pub const HOST_VARIABLE: &str = "CSV_RESOURCE_HOST";
+pub use csv_types::groups::HOST_VARIABLE;
 
 /// A process that uses a file system.
 #[derive(Debug, Clone, PartialEq, Eq)]

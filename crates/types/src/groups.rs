@@ -10,3 +10,8 @@ pub const DOMAIN: &str = "LibvirtDomain";
 pub const BALANCER: &str = "LoadBalancer";
 /// The property of both VM types that is `true` for a template.
 pub const TEMPLATE: &str = "template";
+
+/// In the environment of all that a resource host or a task has started.
+pub const HOST_VARIABLE: &str = "CSV_RESOURCE_HOST";
+/// The value of [`HOST_VARIABLE`] for a task.
+pub const TASK_HOST: &str = "task";

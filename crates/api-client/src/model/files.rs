@@ -65,6 +65,9 @@ pub struct FileHolder {
     /// The name of the guest, if the process is a QEMU.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest: Option<String>,
+    /// A resource of the cluster has started the process.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_resource: bool,
 }
 
 impl std::fmt::Display for FileHolder {

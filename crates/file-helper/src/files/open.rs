@@ -6,10 +6,12 @@ use super::volume::{At, Device, if_exists, mounted_device};
 use csv_api_client::model::{FileHolder, Problem, UnknownNode};
 use csv_lun::disk::Disk;
 use csv_sys::proc::Process;
+use csv_types::groups::{HOST_VARIABLE, TASK_HOST};
 use csv_types::input::one_line;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -54,6 +56,7 @@ pub(super) fn scan(mount_dir: &Path, volume: &str, node: &str) -> Result<NodeOpe
         name: one_line(name.trim_end()),
         pid,
         guest,
+        is_resource: pid.is_some_and(|pid| is_of_resource(Process(pid))),
     };
     for process in Process::all() {
         let inodes = held_by(process, device);
@@ -75,6 +78,12 @@ pub(super) fn scan(mount_dir: &Path, volume: &str, node: &str) -> Result<NodeOpe
         return Err(Problem::conflict(format!("it has more than {HOLDERS_MAX} files open")));
     }
     Ok(open)
+}
+
+fn is_of_resource(process: Process) -> bool {
+    let host =
+        |entry: &OsString| Some(entry.to_str()?.strip_prefix(HOST_VARIABLE)?.strip_prefix('=')? != TASK_HOST);
+    process.environment().iter().find_map(host) == Some(true)
 }
 
 /// The name of the guest on the command line of a QEMU, as csvfs, libvirt and Proxmox VE write it.

@@ -77,7 +77,8 @@ impl LocalGroup {
         match (unit.presence, unit.doing()) {
             (Presence::Asked { .. }, _) => return None,
             (Presence::Here, None | Some(Doing::Open)) if kept.contains(&unit.spec.name) => {
-                return Some((Online, String::new()));
+                let cut_off = self.cut_off_by(unit).map(|wait| (OnlinePending, wait.text()));
+                return cut_off.or(Some((Online, String::new())));
             }
             // A new owner makes sure that nothing is left; nobody need see that.
             (Presence::Dirty, _) if unit.initial && !coming => return None,

@@ -1,7 +1,8 @@
 //! The implicit dependency of a resource on the volumes that hold its files.
 //!
 //! * A resource is not started while one of its volumes is unavailable. It waits, for any length of time, and that is no failure.
-//! * A resource that runs is left alone: its I/O waits for the next coordinator.
+//! * A resource that runs is left alone: its I/O waits for the next coordinator. A service whose volume was taken offline
+//!   shows as waiting for it.
 //! * A failure during an outage, or before the first thorough poll after it, uses no restart and no failover. That is at most one
 //!   free restart for each outage, so a resource with a fault of its own still reaches its limits.
 //! * A resource that had failed before the outage was noticed is started again when the volume is back.
@@ -30,6 +31,8 @@ pub enum Wait {
         why: String,
         /// The volume has worked on other nodes for some time, and not on this one: the group should move.
         stranded: bool,
+        /// An administrator has taken the volume offline, so I/O fails instead of waiting.
+        is_taken_offline: bool,
     },
 }
 
@@ -125,20 +128,30 @@ impl LocalGroup {
         unit.wait.as_ref().filter(|wait| is_due && holds(wait))
     }
 
+    /// The volume that was taken from under a running service. A VM's state is that of its guest.
+    pub(super) fn cut_off_by<'a>(&self, unit: &'a Unit) -> Option<&'a Wait> {
+        let is_serving = unit.presence == Presence::Here && self.wanted(unit) && !unit.spec.is_machine();
+        unit.wait
+            .as_ref()
+            .filter(|wait| is_serving && matches!(wait, Wait::Volume { is_taken_offline: true, .. }))
+    }
+
     /// Why the resource has to go to another node, if it has.
     pub(super) fn stranded(&self, unit: &Unit) -> Option<String> {
         match self.held_by(unit).filter(|_| unit.is_gone())? {
-            Wait::Volume { name, why, stranded: true } => {
+            Wait::Volume { name, why, stranded: true, .. } => {
                 Some(format!("volume {name} {why}, although other nodes have it"))
             }
             Wait::Volume { .. } | Wait::Lookup | Wait::Turn => None,
         }
     }
 
-    /// Does a resource that should start wait for a volume?
+    /// Does a resource that should work wait for a volume?
     #[must_use]
     pub fn waits_for_volume(&self) -> bool {
-        self.units.values().any(|unit| self.held_by(unit).is_some_and(Wait::is_volume))
+        self.units
+            .values()
+            .any(|unit| self.held_by(unit).or(self.cut_off_by(unit)).is_some_and(Wait::is_volume))
     }
 
     /// Does a resource that should start wait for a volume, or for its turn after that?

@@ -61,7 +61,7 @@ impl Availability {
                 }
                 None => watched.by_probe(engine, &seen, instance),
             };
-            watched.note(name, outage);
+            watched.note(name, outage, !volume.want_online);
         }
     }
 
@@ -111,7 +111,7 @@ impl Watched {
         Some(outage)
     }
 
-    fn note(&mut self, name: &str, outage: Option<Outage>) {
+    fn note(&mut self, name: &str, outage: Option<Outage>, is_taken_offline: bool) {
         let is_local = matches!(outage, Some(Outage::Here(_)));
         self.lacked_here = is_local.then(|| self.lacked_here.unwrap_or_else(Instant::now));
         let stranded = self.lacked_here.is_some_and(|since| since.elapsed() >= STRANDED_AFTER);
@@ -119,6 +119,7 @@ impl Watched {
             name: name.to_owned(),
             why,
             stranded,
+            is_taken_offline,
         });
     }
 }

@@ -122,7 +122,12 @@ fn missing_path(engine: &Engine, resource: &Resource, used: &BTreeSet<Used>) -> 
     };
     let name = engine.volumes.directories.missing().into_iter().find(is_used)?;
     let why = "has no path on this node; see `csvctl events`".to_owned();
-    Some(Wait::Volume { name, why, stranded: resource.status.state != ResourceState::Online })
+    Some(Wait::Volume {
+        name,
+        why,
+        stranded: resource.status.state != ResourceState::Online,
+        is_taken_offline: false,
+    })
 }
 
 /// The names in the mount directory on the paths to a resource's files, including those in definitions, backing chains and links.

@@ -8,7 +8,7 @@ const HOUR_MS: u64 = 3_600_000;
 const WAITS: &str = "waits for volume V, which is offline";
 
 fn lack(world: &mut World, names: &[&str], stranded: bool) {
-    let wait = Wait::Volume { name: "V".into(), why: "is offline".into(), stranded };
+    let wait = Wait::Volume { name: "V".into(), why: "is offline".into(), stranded, is_taken_offline: false };
     world.had_outage = true;
     world.feed(Input::Waits(names.iter().map(|name| ((*name).to_owned(), wait.clone())).collect()));
 }
@@ -173,4 +173,22 @@ fn a_group_that_waits_can_be_released() {
     world.release();
     world.obey();
     assert!(world.group.release_done() && !world.group.waits_for_volume());
+}
+
+#[test]
+fn a_running_service_shows_that_its_volume_was_taken_offline() {
+    let mut world = World::new(&[("addr", ""), ("app", "addr")]);
+    world.configure();
+    world.did();
+    lack(&mut world, &["app"], false);
+    assert_eq!(world.shown("app").0, ResourceState::Online, "its I/O only waits");
+    let wait =
+        Wait::Volume { name: "V".into(), why: "is offline".into(), stranded: false, is_taken_offline: true };
+    world.feed(Input::Waits([("app".to_owned(), wait)].into()));
+    world.pass(HOUR_MS);
+    assert_eq!(world.shown("app"), (ResourceState::OnlinePending, WAITS.into()));
+    assert_eq!((world.shown("addr").0, world.group.state()), (ResourceState::Online, GroupState::Pending));
+    assert!(world.group.waits_for_volume());
+    back(&mut world);
+    assert_eq!((world.group.state(), world.did()), (GroupState::Online, String::new()));
 }
