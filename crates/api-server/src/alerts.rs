@@ -24,6 +24,8 @@ const FULL_PERCENT: u64 = 95;
 const RESTARTED_MS: u64 = 15 * 60_000;
 /// A failover or a start takes less.
 const PASSING_MS: u64 = 30_000;
+/// A start that waits for no volume takes less, also with a file system check or a saved guest.
+const STARTING_MS: u64 = 300_000;
 
 /// What a node knows at one moment.
 #[derive(Debug)]
@@ -93,6 +95,8 @@ impl Facts {
         let mut alerts = [
             self.of_nodes(),
             self.of_groups(),
+            service::waiting_groups(self),
+            service::no_volume_online(self),
             self.restarts(),
             service::halted_guests(self),
             self.image_alerts.clone(),
@@ -442,6 +446,37 @@ mod tests {
         bed.ok(csv_cluster::db::VolumeSetting::Maintenance(true).command("A"));
         let now = facts(&bed, row(1, "A"));
         assert_eq!((kinds(&now), working(&now)), (vec![AlertKind::VolumeMaintenance], [3, 0, 1]));
+    }
+
+    #[test]
+    fn a_cluster_whose_volumes_were_all_taken_offline_is_not_healthy() {
+        let mut bed = bed();
+        bed.volume("B", 1);
+        for (volume, expected) in [("A", vec![]), ("B", vec![AlertKind::VolumeDown; 2])] {
+            bed.ok(csv_cluster::db::Command::VolumeOffline { name: volume.into(), reason: String::new() });
+            assert_eq!(kinds(&facts(&bed, row(1, "A"))), expected);
+        }
+    }
+
+    #[test]
+    fn a_group_that_stays_pending_has_an_alert() {
+        let mut bed = bed();
+        bed.volume("B", 1);
+        let waits = [("vm", csv_cluster::db::ResourceState::OnlinePending, "waits for volume B")];
+        bed.tell("vm", &waits, Some(GroupState::Pending));
+        let texts = |bed: &Bed, later_ms, waits_for_volume: bool| {
+            let mut facts = facts(bed, row(1, "A"));
+            facts.view.now_unix_ms += later_ms;
+            let report = facts.view.reports.get_mut(&n(3)).unwrap();
+            report.waiting_groups.extend(waits_for_volume.then(|| "vm".to_owned()));
+            Vec::from_iter(facts.alerts().into_iter().map(|alert| alert.text))
+        };
+        let expected = ["vm is not online: [vm] waits for volume B"];
+        assert!(texts(&bed, 0, true).is_empty() && texts(&bed, PASSING_MS + 1, false).is_empty());
+        assert_eq!(texts(&bed, PASSING_MS + 1, true), expected);
+        assert_eq!(texts(&bed, STARTING_MS + 1, false), expected);
+        bed.ok(csv_cluster::db::Command::VolumeOffline { name: "B".into(), reason: String::new() });
+        assert_eq!(texts(&bed, 0, true), expected);
     }
 
     #[test]

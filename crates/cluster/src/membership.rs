@@ -308,7 +308,7 @@ pub fn verdicts(db: &ClusterDb, heartbeats: &Heartbeats, observer: Observer) -> 
         let silent_ms = heartbeats.silent_ms(node.id)?;
         let silent = silent_ms >= db.settings.silence_ms() && !heartbeats.may_be_connecting(peer);
         let is_awaited = silent_ms < db.settings.contact_limit_ms() && heartbeats.is_without_csvd(node.id);
-        silent.then(|| silent_verdict(db, node, silent_ms, is_awaited, observer.now_unix_ms)).flatten()
+        silent.then(|| silent_verdict(db, node, is_awaited, observer.now_unix_ms)).flatten()
     };
     db.nodes.values().filter_map(verdict).collect()
 }
@@ -327,18 +327,12 @@ fn heard_verdict(db: &ClusterDb, node: &Node, incarnation: u64, now_unix_ms: u64
 }
 
 /// `is_awaited`: only its csvd has ended, and the next one may still come in time.
-fn silent_verdict(
-    db: &ClusterDb,
-    node: &Node,
-    silent_ms: u64,
-    is_awaited: bool,
-    now_unix_ms: u64,
-) -> Option<Command> {
+fn silent_verdict(db: &ClusterDb, node: &Node, is_awaited: bool, now_unix_ms: u64) -> Option<Command> {
     let (id, incarnation) = (node.id, node.incarnation);
     let isolation_ms = db.settings.isolation_ms;
     let reason = match is_awaited {
-        true => format!("its csvd exited ({silent_ms} ms ago); waiting for it to restart"),
-        false => format!("no heartbeat for {silent_ms} ms"),
+        true => "its csvd exited; waiting for it to restart".to_owned(),
+        false => "no heartbeat".to_owned(),
     };
     let over = match node.state {
         NodeState::Joining | NodeState::Down => return None,

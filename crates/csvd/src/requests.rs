@@ -12,14 +12,14 @@ use anyhow::{Context, Result, bail};
 use csv_api_client::model::{ClusterStatus, NodeStatus, QuorumStatus};
 use csv_api_server::names;
 use csv_cluster::db::volume::health::{damage_key, repair_key, sign_key};
-use csv_cluster::db::{Applied, ClusterDb, Command, Witness};
+use csv_cluster::db::{Applied, ClusterDb, Command, DisplayState, Node, Witness};
 use csv_cluster::quorum::{VoterId as Voter, tolerates};
 use csv_lun::{Lun, LunOptions};
 use csv_node_tools::check::NodeRequest;
 use csv_node_tools::request::{Ask, ClusterRequest, History};
 use csv_raft::{Metrics, Role};
 use csv_types::config::LocalConfig;
-use csv_types::{VolumeId, input};
+use csv_types::{NodeId, VolumeId, input};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -159,7 +159,7 @@ fn checked(daemon: &Daemon, mut command: Command) -> Result<Command> {
 fn record_repair(daemon: &Daemon, key: String, value: Option<String>) -> Result<()> {
     let node = key.rsplit('-').next().and_then(|number| number.parse().ok()).unwrap_or(0);
     let is_of = |volume: &String| {
-        [damage_key(volume), sign_key(volume), repair_key(volume, csv_types::NodeId(node))].contains(&key)
+        [damage_key(volume), sign_key(volume), repair_key(volume, NodeId(node))].contains(&key)
     };
     if !daemon.engine()?.db.read().volumes.keys().any(is_of) {
         bail!("{key} is not a repair record of any volume");
@@ -267,18 +267,21 @@ fn to_look_at(scan_luns: bool, disks: impl Iterator<Item = String>) -> Vec<Strin
 /// Who holds the witness is found out before, and only for those who want it: its LUN may take its time.
 pub(crate) fn status(engine: &Engine, witness_at: Option<String>) -> ClusterStatus {
     let metrics = engine.consensus.raft().metrics();
+    let has_had_quorum = engine.quorum.cut_off().is_none() || engine.quorum.last_contact().is_some();
+    let seen = Seen { me: engine.me(), incarnation: engine.incarnation.get(), has_had_quorum };
     let db = engine.db.read();
     let voters = metrics.voter_ids();
     let now = engine.consensus.cluster_ms();
     let nodes = db
         .nodes
         .values()
-        .map(|node| NodeStatus {
+        .map(|node| (node, observed(node, now, &seen, engine.detector.hears(node.id))))
+        .map(|(node, (state, reason))| NodeStatus {
             id: node.id,
             name: node.name.clone(),
             addr: node.addr.to_string(),
-            state: node.display_state(now).to_string(),
-            reason: node.down_reason.clone(),
+            state: state.to_string(),
+            reason: reason.to_owned(),
             since_unix_ms: node.since_unix_ms,
             votes: voters.contains(&u64::from(node.id.0)),
             volumes: db.volumes_of(node.id).into_iter().map(str::to_owned).collect(),
@@ -297,6 +300,28 @@ pub(crate) fn status(engine: &Engine, witness_at: Option<String>) -> ClusterStat
         applied: metrics.applied.unwrap_or(0),
         nodes,
         quorum: QuorumStatus { witness_at, ..quorum(engine, &db, &metrics) },
+    }
+}
+
+/// What this node knows besides its database.
+struct Seen {
+    me: NodeId,
+    incarnation: u64,
+    /// Since csvd started. Until then, the database is from an earlier run.
+    has_had_quorum: bool,
+}
+
+/// A node's state and its reason. It is up only if the database can know that.
+fn observed<'a>(node: &'a Node, now_unix_ms: u64, seen: &Seen, is_heard: bool) -> (DisplayState, &'a str) {
+    let is_old_self = node.id == seen.me && node.incarnation != seen.incarnation;
+    if !node.is_up() || seen.has_had_quorum && !is_old_self {
+        (node.display_state(now_unix_ms), &node.down_reason)
+    } else if node.id == seen.me {
+        (DisplayState::Joining, "it has started, and has not rejoined the cluster yet")
+    } else if is_heard {
+        (DisplayState::Joining, "it sends heartbeats, but this node has not had quorum since it started")
+    } else {
+        (DisplayState::Isolated, "no heartbeat since this node started")
     }
 }
 
@@ -367,5 +392,23 @@ mod tests {
         let disks = || ["loop0", "sda", "dm-0", "zram0", "nvme0n1"].map(str::to_owned).into_iter();
         assert_eq!(to_look_at(true, disks()), ["sda", "dm-0", "nvme0n1"]);
         assert!(to_look_at(false, disks()).is_empty());
+    }
+
+    #[test]
+    fn no_node_is_up_by_the_database_of_an_earlier_run() {
+        use DisplayState::{Down, Isolated, Joining, Up};
+        let mut bed = csv_node_tools::testbed::Bed::nodes(4);
+        bed.down(4);
+        let states = |newer: u64, has_had_quorum| {
+            let seen = Seen {
+                me: NodeId(1),
+                incarnation: bed.db.nodes[&NodeId(1)].incarnation + newer,
+                has_had_quorum,
+            };
+            Vec::from_iter(bed.db.nodes.values().map(|node| observed(node, bed.now, &seen, node.id.0 < 3).0))
+        };
+        assert_eq!(states(0, false), [Joining, Joining, Isolated, Down]);
+        assert_eq!(states(1, true), [Joining, Up, Up, Down]);
+        assert_eq!(states(0, true), [Up, Up, Up, Down]);
     }
 }

@@ -1,10 +1,12 @@
-//! Guests and volumes that are online and yet do no work, and the counts of those that do.
+//! Groups, guests and volumes that have not failed and yet do no work, and the counts of those that do.
 
-use super::{Facts, alert};
+use super::{Facts, PASSING_MS, STARTING_MS, alert};
 use crate::guest::Halt;
 use crate::{names, views};
-use csv_api_client::model::{Alert, AlertKind, Tally};
-use csv_cluster::db::{Node, Resource, ResourceState, Volume, VolumeSettings, VolumeState};
+use csv_api_client::model::{Alert, AlertKind, Severity, Tally};
+use csv_cluster::db::{
+    Group, GroupState, Node, Resource, ResourceState, Volume, VolumeSettings, VolumeState,
+};
 
 fn halt(facts: &Facts, vm: &Resource) -> Option<Halt> {
     Halt::of(vm, facts.guests.get(&vm.name)?)
@@ -27,6 +29,49 @@ pub(super) fn halted_guests(facts: &Facts) -> Vec<Alert> {
         })
     };
     names::machines(&facts.db).filter_map(of).collect()
+}
+
+/// Groups that are wanted, have an owner, and do not come online there.
+pub(super) fn waiting_groups(facts: &Facts) -> Vec<Alert> {
+    let (db, reports) = (&facts.db, &facts.view.reports);
+    if csv_cluster::stop::is_shutting_down(db, reports) {
+        return Vec::new();
+    }
+    let is_volume_coming = db.volumes.values().all(|volume| volume.want_online)
+        || db.volumes.values().any(|volume| volume.want_online && volume.state != VolumeState::Online);
+    let of = |group: &Group| {
+        let report = reports.get(&group.owner?);
+        let (limit_ms, next) = if report.is_some_and(|report| report.waiting_groups.contains(&group.name)) {
+            let next =
+                "Bring the volume online, and the group continues automatically. Or take the group offline.";
+            (if is_volume_coming { PASSING_MS } else { 0 }, next)
+        } else {
+            (STARTING_MS, "Check its events, and the logs of its resources.")
+        };
+        let waiting = names::resources_of(db, &group.name)
+            .filter(|of| of.want_online && of.status.state != ResourceState::Online)
+            .min_by_key(|of| of.status.why.is_empty())?;
+        let why = if waiting.status.why.is_empty() { "has not started" } else { &waiting.status.why };
+        let text = format!("{} is not online: [{}] {why}", group.name, waiting.name);
+        (facts.age_ms(group.since_unix_ms) >= limit_ms)
+            .then(|| alert(AlertKind::GroupFailed, &group.name, text, next))
+    };
+    let is_pending = |group: &&Group| group.want_online && group.state == GroupState::Pending;
+    db.groups.values().filter(is_pending).filter_map(of).collect()
+}
+
+/// A volume that is wanted online has its own alert.
+pub(super) fn no_volume_online(facts: &Facts) -> Vec<Alert> {
+    let volumes = facts.db.volumes.values();
+    if volumes.clone().any(|volume| volume.want_online) {
+        return Vec::new();
+    }
+    let of = |volume: &Volume| {
+        let text = format!("No volume is online: {} was taken offline", volume.directory());
+        let down = alert(AlertKind::VolumeDown, &volume.name, text, "Bring it online, or remove it.");
+        Alert { severity: Severity::Warning, ..down }
+    };
+    volumes.map(of).collect()
 }
 
 pub(super) fn maintenance(facts: &Facts, volume: &Volume) -> Option<Alert> {

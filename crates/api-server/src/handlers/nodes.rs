@@ -3,7 +3,7 @@
 use super::moves::{self, best_other};
 use crate::call::Call;
 use crate::{Result, names};
-use csv_api_client::model::{Awaited, Change, Node, NodeSpec, NodeUse, PlannedMove, Problem};
+use csv_api_client::model::{Awaited, Change, ClusterStatus, Node, NodeSpec, NodeUse, PlannedMove, Problem};
 use csv_api_client::text::word;
 use csv_cluster::db::volume::health::move_refusal;
 use csv_cluster::db::{self, AdminState, ClusterDb, Command, MoveCause};
@@ -15,13 +15,18 @@ use csv_tasks::runner::Job;
 use csv_tasks::watching::{self, held};
 use csv_types::NodeId;
 
-fn shown(db: &ClusterDb, view: &GroupView, node: &db::Node) -> Node {
+fn shown(db: &ClusterDb, view: &GroupView, status: &ClusterStatus, node: &db::Node) -> Node {
+    // The status also knows when the database is from before the start of this node.
+    let (state, reason) = match status.nodes.iter().find(|of| of.id == node.id) {
+        Some(observed) => (observed.state.to_lowercase(), observed.reason.clone()),
+        None => (word(node.display_state(view.now_unix_ms)), node.down_reason.clone()),
+    };
     let report = view.reports.get(&node.id).filter(|_| node.is_up());
     Node {
         name: node.name.clone(),
         address: node.addr.to_string(),
-        state: word(node.display_state(view.now_unix_ms)),
-        reason: node.down_reason.clone(),
+        state,
+        reason,
         since_unix_ms: node.since_unix_ms,
         version: node.version.clone(),
         may_vote: node.vote,
@@ -38,13 +43,13 @@ fn named<'a>(db: &'a ClusterDb, call: &Call) -> Result<&'a db::Node> {
 }
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Node>> {
-    let (db, view) = (call.node().db()?, call.node().view()?);
-    Ok(db.nodes.values().map(|node| shown(&db, &view, node)).collect())
+    let (db, view, status) = (call.node().db()?, call.node().view()?, call.node().status()?);
+    Ok(db.nodes.values().map(|node| shown(&db, &view, &status, node)).collect())
 }
 
 pub(crate) fn get(call: &Call) -> Result<Node> {
     let db = call.node().db()?;
-    Ok(shown(&db, &call.node().view()?, named(&db, call)?))
+    Ok(shown(&db, &call.node().view()?, &call.node().status()?, named(&db, call)?))
 }
 
 pub(crate) fn put(call: &Call, spec: NodeSpec) -> Result<Change> {

@@ -144,12 +144,8 @@ fn verdicts_follow_what_is_heard() {
     clock.beat(B, 1, 1_000);
     assert_eq!(verdicts(&bed.db, &clock.beats, observer(bed.now)), [], "A has its time");
     clock.run_with(A, 2_500);
-    let down = |node| Command::NodeDown {
-        node,
-        incarnation: 1,
-        reason: "no heartbeat for 1500 ms".into(),
-        planned: false,
-    };
+    let down =
+        |node| Command::NodeDown { node, incarnation: 1, reason: "no heartbeat".into(), planned: false };
     assert_eq!(verdicts(&bed.db, &clock.beats, observer(bed.now)), [down(B)]);
     bed.ok(down(B));
     assert_eq!(verdicts(&bed.db, &clock.beats, observer(bed.now)), []);
