@@ -1,18 +1,18 @@
-//! Which VMs a node cannot run, by its own report. Placement, drains, validation and alerts all read it through [`obstacle`].
+//! Which VMs and services a node cannot run, by its own report. Placement, drains, validation and alerts all read it through [`obstacle`].
 
 use crate::db::{ClusterDb, Resource};
 use crate::failover::NodeReport;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A node's check of all VMs.
+/// A node's check of all resources. Earlier releases check only the VMs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Fit {
-    /// The highest revision of the VMs that were checked.
+    /// The highest revision of the resources that were checked.
     pub revision: u64,
     pub has_kvm: bool,
-    /// The names of VMs, by what the node lacks for them. That is the end of a sentence about the node.
+    /// The names of resources, by what the node lacks for them. That is the end of a sentence about the node.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub lacks: BTreeMap<String, BTreeSet<String>>,
 }
@@ -24,9 +24,10 @@ pub fn obstacle<'a>(report: &'a NodeReport, vm: &Resource) -> Option<&'a str> {
     fit.lacks.iter().find(|(_, vms)| vms.contains(&vm.name)).map(|(why, _)| why.as_str())
 }
 
-/// Whether the node has yet to check the VM's latest edit.
-pub(super) fn is_unchecked(report: &NodeReport, vm: &Resource) -> bool {
-    vm.is_machine() && report.fit.as_ref().is_some_and(|fit| fit.revision < vm.revision)
+/// Whether the node has yet to check the resource's latest edit.
+#[must_use]
+pub fn is_unchecked(report: &NodeReport, of: &Resource) -> bool {
+    report.fit.as_ref().is_some_and(|fit| fit.revision < of.revision)
 }
 
 /// The property with the CPU models of a node. A node without KVM has none.

@@ -66,9 +66,8 @@ pub(super) fn run(run: &mut Run, db: &ClusterDb, facts: &ClusterFacts) {
     for volume in db.volumes.keys() {
         run.add(LUNS, volume.clone(), seen_by(volume, &answered));
     }
-    for (node, lacks) in
-        facts.lacks.iter().filter(|_| db.resources.values().any(csv_cluster::db::Resource::is_machine))
-    {
+    let has_vms = db.resources.values().any(csv_cluster::db::Resource::is_machine);
+    for (node, lacks) in facts.lacks.iter().filter(|(_, lacks)| has_vms || !lacks.is_empty()) {
         run.add(NODES, format!("{node} VMs"), fit(node, lacks));
     }
     hosts(run, &answered);

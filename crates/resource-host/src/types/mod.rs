@@ -23,6 +23,7 @@ use crate::api::{ResourceType, Spec};
 use csv_resource_api::testbed;
 use csv_resource_api::{has_test_hooks, keep, mounts, run, settings};
 use csv_vm::{libvirt, qemu};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -50,6 +51,28 @@ pub fn builtin() -> Vec<Box<dyn ResourceType>> {
         types.push(Box::new(fault::FaultType));
     }
     types
+}
+
+/// The first program that a resource needs and this node lacks, with its package.
+#[must_use]
+pub fn missing_program(
+    kind: &str,
+    properties: &BTreeMap<String, String>,
+) -> Option<(&'static str, &'static str)> {
+    needed_programs(kind, properties).into_iter().find(|(name, _)| which::which(name).is_err())
+}
+
+fn needed_programs(kind: &str, properties: &BTreeMap<String, String>) -> Vec<(&'static str, &'static str)> {
+    match kind {
+        "FileShare" => vec![("smbd", "samba"), ("smbclient", "smbclient")],
+        csv_types::groups::BALANCER => vec![("haproxy", "haproxy")],
+        "NetworkName" => {
+            let netbios = settings::flag(properties, "netbios", false).then_some(("nmbd", "samba"));
+            let domain = settings::text(properties, "domain").map(|_| member::PROGRAMS);
+            netbios.into_iter().chain(domain.into_iter().flatten()).collect()
+        }
+        _ => Vec::new(),
+    }
 }
 
 /// The type of that name: from its shared library, if it has one; `systemd:UNIT`; `ocf:PROVIDER:AGENT`; or one that

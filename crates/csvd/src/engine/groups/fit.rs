@@ -1,4 +1,4 @@
-//! Checks which VMs this node can run, for its report.
+//! Checks which VMs and services this node can run, for its report.
 
 use crate::engine::Engine;
 use csv_cluster::db::{ClusterDb, Resource, VolumeState};
@@ -58,14 +58,18 @@ impl FitWatch {
         };
         machines.retain(|name, known| db.resources.get(name).is_some_and(|vm| vm.revision == known.revision));
         let (mut report, mut count) = (Fit { has_kvm: fit::has_kvm(), ..Fit::default() }, 0);
-        for vm in db.resources.values().filter(|of| of.is_machine()) {
+        for vm in db.resources.values() {
             report.revision = report.revision.max(vm.revision);
             let read = || Needs { revision: vm.revision, needs: fit::needs_of_machine(&vm.properties) };
-            let needs = files
-                .domains
-                .get(&vm.name)
-                .unwrap_or_else(|| &machines.entry(vm.name.clone()).or_insert_with(read).needs);
-            let why = host.obstacle(needs);
+            let why = if vm.is_machine() {
+                let needs = files.domains.get(&vm.name);
+                host.obstacle(
+                    needs.unwrap_or_else(|| &machines.entry(vm.name.clone()).or_insert_with(read).needs),
+                )
+            } else {
+                let missing = csv_resource_host::types::missing_program(&vm.kind, &vm.properties);
+                missing.map(|(name, package)| format!("has no {name} (package {package})"))
+            };
             if let Some(why) = why.filter(|_| count < LACKS_MAX) {
                 count += 1;
                 report.lacks.entry(why).or_default().insert(vm.name.clone());

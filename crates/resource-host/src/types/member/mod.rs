@@ -20,6 +20,9 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// What a member of a domain runs, each with its package.
+pub(super) const PROGRAMS: [(&str, &str); 2] = [("winbindd", "winbind"), ("nsupdate", "bind9-dnsutils")];
+
 const TOOL_LIMIT: Duration = Duration::from_secs(40);
 /// For what runs during a failover or a health check.
 const CHECK_LIMIT: Duration = Duration::from_secs(15);

@@ -63,7 +63,7 @@ impl Winbind {
     }
 
     pub(super) fn check_host(&self) -> Result<(), Failure> {
-        for (name, package) in [("winbindd", "winbind"), ("nsupdate", "bind9-dnsutils")] {
+        for (name, package) in super::PROGRAMS {
             Program::new(name, package, START_LIMIT).args(["-V"]).run(&self.context)?;
         }
         let nsswitch = fs::read_to_string("/etc/nsswitch.conf").unwrap_or_default();

@@ -366,6 +366,12 @@ impl Resource for Share {
     }
 
     fn online(&mut self) -> Result<(), Failure> {
+        // Without smbclient it would serve clients until its first thorough health check.
+        if let Some((name, package)) = super::missing_program("FileShare", &self.spec.properties) {
+            return Err(Failure::NotHere(format!(
+                "{name} was not found on this node; install the package {package}"
+            )));
+        }
         self.online = Volumes::below([&self.path])?;
         self.directory()?;
         self.check_domain()?;
