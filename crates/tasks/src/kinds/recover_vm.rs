@@ -481,6 +481,7 @@ impl RecoverVm {
     }
 
     fn publish(&mut self, task: &Running) -> Result<Flow> {
+        restore_vm::discard_saved(task, &self.name)?;
         self.hold_unreplicated(task, &*task.node().db()?)?;
         self.files.values().try_for_each(|file| staged::publish(task, file))?;
         let db = task.node().fresh_db()?;

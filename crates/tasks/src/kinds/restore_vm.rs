@@ -221,6 +221,7 @@ impl RestoreVm {
     }
 
     fn publish(&mut self, task: &Running) -> Result<Flow> {
+        discard_saved(task, &self.name)?;
         self.copies.iter().try_for_each(|copy| staged::publish(task, &copy.file))?;
         let db = task.node().fresh_db()?;
         task.commit_with(self.definition(&db)?);
@@ -229,6 +230,18 @@ impl RestoreVm {
         task.set_result(serde_json::json!({ "name": self.name, "undo": command }));
         Ok(Flow::Next)
     }
+}
+
+/// A guest that was saved before a restore cannot continue with the restored disks.
+pub(super) fn discard_saved(task: &Running, name: &str) -> Result<()> {
+    let Ok(guest) = crate::vm_disks::Guest::of(task, task.node().fresh_db()?, name) else { return Ok(()) };
+    if guest.is_built_in() && guest.on_volumes(csv_file_helper::files::DiskStep::IsSaved)? {
+        task.note([format!(
+            "the saved state of {name} was discarded, so its next start boots from the restored disks"
+        )]);
+        guest.on_volumes::<bool>(csv_file_helper::files::DiskStep::DiscardSaved)?;
+    }
+    Ok(())
 }
 
 /// The commands that give the VM its properties, and a recreated one its ID and policies too.
