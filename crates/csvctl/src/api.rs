@@ -2,7 +2,7 @@
 
 use crate::output::{self, Bar, columns};
 use anyhow::{Context, Result, ensure};
-use csv_api_client::model::{Change, Task, TaskState};
+use csv_api_client::model::{Change, Task, TaskState, for_csvctl};
 use csv_api_client::rest::{Client, segment};
 use csv_api_client::text::word;
 use csv_types::config::LocalConfig;
@@ -100,7 +100,9 @@ impl Api {
         let ended =
             self.follow(task, |task| bar.show(format!("{}: {}", task.title, task.progress), task.percent));
         bar.clear();
-        ended.inspect(|task| print_notes(&task.notes))
+        ended.inspect(|task| {
+            print_notes(&Vec::from_iter(task.notes.iter().map(|note| for_csvctl(note, &task.remedies))))
+        })
     }
 
     /// A path as the node needs it, whose working directory is another.
@@ -216,7 +218,8 @@ pub(crate) fn run_task(command: &TaskCommand, api: &Api) -> Result<()> {
                         task.user,
                         if task.blocked { "blocked".to_owned() } else { word(task.state) },
                         output::since(task.begun_unix_ms),
-                        task.problem.map_or(task.progress, |problem| problem.detail),
+                        task.problem
+                            .map_or(task.progress, |problem| for_csvctl(&problem.detail, &problem.remedies)),
                     ]
                 },
             );

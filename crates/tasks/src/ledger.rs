@@ -1,6 +1,6 @@
 //! What one csvd knows of operations besides the database.
 
-use csv_api_client::model::Problem;
+use csv_api_client::model::{Advice, Problem};
 use csv_cluster::db::Operations;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -16,6 +16,7 @@ pub(crate) struct Live {
     pub(crate) bytes_per_s: Option<u64>,
     /// Includes the recorded ones.
     pub(crate) notes: Vec<String>,
+    pub(crate) remedies: Vec<Advice>,
     pub(crate) result: Option<String>,
     /// Set while the end cannot be recorded for lack of quorum.
     pub(crate) outcome: Option<Result<(), Problem>>,

@@ -3,7 +3,7 @@
 
 use crate::kinds::Kind;
 use crate::machine::{self, Event, Next, Recovery, Rule, UNDO};
-use crate::running::{to_failure, to_problem};
+use crate::running::to_problem;
 use crate::{Backend, Result, Running, refusal, tasks};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, Problem, Role, Task};
@@ -255,7 +255,7 @@ fn end(task: &Running, record: &Operation, outcome: Result<()>, commands: &[Comm
         Err(_) => Ending::Failed,
     };
     let (step, failure) =
-        (record.stage.step.clone(), outcome.err().map(|problem| to_failure(&task.effects.settle(problem))));
+        (record.stage.step.clone(), outcome.err().map(|problem| task.failure(&task.effects.settle(problem))));
     let stage = task.completed(Stage { step, failure, ..Stage::default() });
     commit(task, record, &OperationChange::End { hold: record.hold(), stage, ending }, commands)
 }
@@ -320,7 +320,7 @@ impl Driver<'_> {
             Next::Enter(next) => stage(&kind, next).and_then(|stage| advance(stage, rule.can_cancel)),
             // The recorded state names all that the step may have created.
             Next::Undo(cause) => {
-                let (step, failure) = (UNDO.to_owned(), Some(to_failure(&task.effects.settle(cause))));
+                let (step, failure) = (UNDO.to_owned(), Some(task.failure(&task.effects.settle(cause))));
                 advance(
                     Stage { step, failure, can_cancel: false, obstacle: None, ..record.stage.clone() },
                     false,
@@ -343,7 +343,7 @@ impl Driver<'_> {
 
     fn retry(&mut self, record: &Operation, problem: &Problem) {
         self.task.show(format!("waiting: {}", problem.detail), None);
-        let obstacle = Some(to_failure(problem));
+        let obstacle = Some(self.task.failure(problem));
         let is_blocked = self.attempted.get_or_insert_with(Instant::now).elapsed() > BLOCKED_AFTER;
         if is_blocked && record.stage.obstacle != obstacle {
             let stage = self.task.completed(Stage { obstacle, ..record.stage.clone() });

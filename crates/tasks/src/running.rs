@@ -4,7 +4,7 @@
 use crate::effects::Effects;
 use crate::ledger::Live;
 use crate::{Backend, LOOK_EVERY, Ledger, Result, refusal};
-use csv_api_client::model::{ClusterStatus, Problem};
+use csv_api_client::model::{Advice, ClusterStatus, Problem};
 use csv_cluster::db::operation::{Failure, Hold, Stage};
 use csv_cluster::db::{Batch, Claim, ClusterDb, Command, Operation, OperationChange};
 use csv_cluster::groups::manager::GroupView;
@@ -23,6 +23,8 @@ const MORE_NOTES: &str =
 /// Of a note, and of each part of an error.
 const TEXT_BYTES_MAX: usize = 2 << 10;
 const DETAIL_BYTES_MAX: usize = 16 << 10;
+/// Of all remedies of a task. A text whose remedy is left out keeps the API's words.
+const REMEDIES_BYTES_MAX: usize = 64 << 10;
 const RESULT_BYTES_MAX: usize = 192 << 10;
 /// How long a reader waits for the deletion of other copies.
 const CLAIM_LIMIT: Duration = Duration::from_secs(30);
@@ -64,10 +66,20 @@ fn replaced() -> Problem {
     Problem::conflict("another node has taken the task over, or it was abandoned")
 }
 
-pub(crate) fn to_failure(problem: &Problem) -> Failure {
-    let (detail, next) =
-        (shortened(&problem.detail, DETAIL_BYTES_MAX), shortened(&problem.next, TEXT_BYTES_MAX));
-    Failure { status: problem.status(), detail, next }
+pub(crate) fn remedies_of(stage: &Stage) -> Vec<Advice> {
+    stage.remedies.as_ref().and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
+}
+
+fn add_remedies(all: &mut Vec<Advice>, remedies: &[Advice]) {
+    for advice in remedies {
+        if all.contains(advice) {
+            continue;
+        }
+        all.push(advice.clone());
+        if !serde_json::to_string(all).is_ok_and(|json| json.len() <= REMEDIES_BYTES_MAX) {
+            all.pop();
+        }
+    }
 }
 
 pub(crate) fn to_problem(failure: &Failure) -> Problem {
@@ -78,7 +90,12 @@ impl Running {
     /// From now on, and until the value is dropped, this csvd does not adopt the operation.
     pub(crate) fn new(node: &Arc<dyn Backend>, record: &Operation, is_local: bool) -> Running {
         let Stage { notes, result, .. } = record.stage.clone();
-        let live = Arc::new(Mutex::new(Live { notes, result, ..Live::default() }));
+        let live = Arc::new(Mutex::new(Live {
+            notes,
+            remedies: remedies_of(&record.stage),
+            result,
+            ..Live::default()
+        }));
         node.ledger().live().insert(record.id.clone(), live.clone());
         let position = Position { turn: record.turn, ..Position::default() }.into();
         Running {
@@ -138,6 +155,19 @@ impl Running {
                 all.push(if all.len() + 1 < NOTES_MAX { note } else { MORE_NOTES.to_owned() });
             }
         }
+    }
+
+    /// Records the remedies that a note or the result mentions.
+    pub fn offer(&self, remedies: &[Advice]) {
+        add_remedies(&mut self.live.lock().remedies, remedies);
+    }
+
+    /// The problem as the record stores it. Its remedies are stored with those of the task.
+    pub(crate) fn failure(&self, problem: &Problem) -> Failure {
+        self.offer(&problem.remedies);
+        let (detail, next) =
+            (shortened(&problem.detail, DETAIL_BYTES_MAX), shortened(&problem.next, TEXT_BYTES_MAX));
+        Failure { status: problem.status(), detail, next }
     }
 
     pub fn set_result(&self, result: impl serde::Serialize) {
@@ -273,7 +303,8 @@ impl Running {
     /// `stage` with the notes and the result so far.
     pub(crate) fn completed(&self, stage: Stage) -> Stage {
         let live = self.live.lock();
-        Stage { notes: live.notes.clone(), result: live.result.clone(), ..stage }
+        let remedies = serde_json::to_string(&live.remedies).ok().filter(|_| !live.remedies.is_empty());
+        Stage { notes: live.notes.clone(), remedies, result: live.result.clone(), ..stage }
     }
 
     pub(crate) fn show_outcome(&self, outcome: Result<()>) {
@@ -381,5 +412,23 @@ impl Backend for Running {
 
     fn effects(&self) -> Option<&Effects> {
         Some(&self.effects)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use csv_api_client::model::Remedy;
+
+    #[test]
+    fn the_remedies_of_a_task_are_bounded() {
+        let stop = |number: usize| Advice::from(Remedy::StopVm { vm: format!("vm{number}") });
+        let mut all = Vec::new();
+        add_remedies(&mut all, &[stop(0), stop(0)]);
+        assert_eq!(all, [stop(0)]);
+        let large =
+            Remedy::Restore { snapshot: "u".into(), vm: None, paths: vec!["x".repeat(REMEDIES_BYTES_MAX)] };
+        add_remedies(&mut all, &[large.into(), stop(1)]);
+        assert_eq!(all, [stop(0), stop(1)]);
     }
 }

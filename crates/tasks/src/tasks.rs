@@ -1,6 +1,6 @@
 //! Operations as users see them: any node lists, shows and cancels the tasks of all nodes.
 
-use crate::running::to_problem;
+use crate::running::{remedies_of, to_problem};
 use crate::{Backend, Result, refusal};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, Role, Task, TaskState};
@@ -33,7 +33,7 @@ pub(crate) fn shown(node: &dyn Backend, db: &ClusterDb, record: &Operation) -> T
         .map(|live| live.lock().clone());
     let (stage, obstacle) = (&record.stage, obstacle(db, record));
     let unrecorded = live.as_ref().and_then(|live| live.outcome.clone());
-    let (state, problem) = match (record.ending, unrecorded) {
+    let (state, mut problem) = match (record.ending, unrecorded) {
         (Some(Ending::Done), _) | (None, Some(Ok(()))) => (TaskState::Done, None),
         (Some(Ending::Failed), _) => (TaskState::Failed, stage.failure.as_ref().map(to_problem)),
         (Some(Ending::Cancelled), _) => (TaskState::Cancelled, stage.failure.as_ref().map(to_problem)),
@@ -44,6 +44,10 @@ pub(crate) fn shown(node: &dyn Backend, db: &ClusterDb, record: &Operation) -> T
     };
     let (notes, result) =
         live.as_ref().map_or((&stage.notes, &stage.result), |live| (&live.notes, &live.result));
+    let remedies = live.as_ref().map_or_else(|| remedies_of(stage), |live| live.remedies.clone());
+    if let Some(problem) = problem.as_mut().filter(|problem| problem.remedies.is_empty()) {
+        problem.remedies = remedies.iter().filter(|advice| problem.mentions(advice)).cloned().collect();
+    }
     let running = live.as_ref().filter(|_| state == TaskState::Running);
     Task {
         id: record.id.clone(),
@@ -56,6 +60,7 @@ pub(crate) fn shown(node: &dyn Backend, db: &ClusterDb, record: &Operation) -> T
         can_cancel: stage.can_cancel && state == TaskState::Running,
         problem,
         notes: notes.clone(),
+        remedies,
         result: result.as_ref().and_then(|result| serde_json::from_str(result).ok()),
         awaits: record.awaits.as_ref().and_then(|awaits| serde_json::from_str(awaits).ok()),
         node: db.node_name(record.driver),

@@ -1,6 +1,6 @@
 //! What comes of a request: a change, a task, or a problem.
 
-use crate::model::ProblemKind;
+use crate::model::{Advice, ProblemKind, Remedy, for_csvctl};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -19,6 +19,9 @@ pub struct Problem {
     /// The request was refused before its first effect. Otherwise a part of it may have been applied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unchanged: bool,
+    /// The remedies that `detail` and `next` mention.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remedies: Vec<Advice>,
 }
 
 const UNCHANGED: &str = "Nothing was changed.";
@@ -37,7 +40,43 @@ impl Problem {
     pub fn new(kind: ProblemKind, detail: impl std::fmt::Display, next: &str) -> Problem {
         let title = ProblemKind::TITLES.iter().find(|(of, _)| *of == kind).map_or("", |(_, title)| title);
         let detail = without_error_numbers(&format!("{detail:#}"));
-        Problem { title: title.to_owned(), kind, detail, next: next.to_owned(), unchanged: false }
+        Problem {
+            title: title.to_owned(),
+            kind,
+            detail,
+            next: next.to_owned(),
+            unchanged: false,
+            remedies: Vec::new(),
+        }
+    }
+
+    /// Puts the remedy in place of the first `{}` in `next`. Use this instead of naming an option or a command of csvctl.
+    #[must_use]
+    pub fn with_remedy(mut self, remedy: Remedy) -> Problem {
+        let advice = Advice::from(remedy);
+        self.next = self.next.replacen("{}", &advice.text, 1);
+        self.remedies.push(advice);
+        self
+    }
+
+    /// Adds those of `remedies` that the texts mention, in the API's words or in csvctl's. This is for an error that has arrived as
+    /// text, from another process or another site.
+    #[must_use]
+    pub fn recognizing(mut self, remedies: impl IntoIterator<Item = Remedy>) -> Problem {
+        for advice in remedies.into_iter().map(Advice::from) {
+            for text in [&mut self.detail, &mut self.next] {
+                *text = text.replace(&advice.remedy.for_csvctl(), &advice.text);
+            }
+            if self.mentions(&advice) && !self.remedies.contains(&advice) {
+                self.remedies.push(advice);
+            }
+        }
+        self
+    }
+
+    #[must_use]
+    pub fn mentions(&self, advice: &Advice) -> bool {
+        self.detail.contains(&advice.text) || self.next.contains(&advice.text)
     }
 
     /// A check has failed. Only this says that nothing was changed, and the API withdraws that if the request has had an effect.
@@ -132,9 +171,10 @@ pub const BODY_BYTES_MAX: usize = 128 << 10;
 /// For the lists of VMs and snapshots that two sites exchange.
 pub const SITE_BODY_BYTES_MAX: usize = 16 << 20;
 
+/// In csvctl's words.
 impl std::fmt::Display for Problem {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(format!("{}\n{}", self.detail, self.next).trim_end())
+        f.write_str(for_csvctl(&format!("{}\n{}", self.detail, self.next), &self.remedies).trim_end())
     }
 }
 
@@ -205,6 +245,9 @@ pub struct Task {
     /// Warnings and advice for the user.
     #[serde(default)]
     pub notes: Vec<String>,
+    /// The remedies that its problem, its notes and its result mention.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remedies: Vec<Advice>,
     /// What it has produced; the route's summary names the type.
     pub result: Option<serde_json::Value>,
     /// Set if the task only watches the cluster. If its node is lost, send this to `POST /v1/tasks` on any node.

@@ -5,7 +5,7 @@ use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{
-    BatchAction, BatchOutcome, Change, Move, NewVmSnapshot, Problem, TaskState, VmBatch, VmStop,
+    BatchAction, BatchOutcome, Change, Move, NewVmSnapshot, Problem, Remedy, TaskState, VmBatch, VmStop,
 };
 use csv_api_client::text::word;
 use csv_tasks::runner::Job;
@@ -104,7 +104,7 @@ pub(super) fn held_back(cause: &str) -> Problem {
 
 /// The error in another task's outcome.
 pub(super) fn relayed(error: String) -> Problem {
-    Problem::new(ProblemKind::Conflict, error, "")
+    Problem::new(ProblemKind::Conflict, error, "").recognizing([Remedy::Trust])
 }
 
 /// The work of one task on several VMs. A VM for which a phase has failed is left out of the later ones.
@@ -144,7 +144,8 @@ impl<'a> Batch<'a> {
     }
 
     pub(super) fn error(&self, vm: &str) -> Option<String> {
-        let Problem { detail, next, .. } = self.failed.get(vm)?;
+        let Problem { detail, next, remedies, .. } = self.failed.get(vm)?;
+        self.task.offer(remedies);
         let line = format!("{}. {next}", detail.lines().next().unwrap_or_default().trim_end_matches('.'));
         Some(line.trim_end().chars().take(TEXT_CHARS_MAX).collect())
     }
@@ -260,6 +261,7 @@ impl<'a> Batch<'a> {
                 Ok(own) if own.state == TaskState::Running => true,
                 ended => {
                     let (notes, problem) = ended
+                        .inspect(|own| self.task.offer(&own.remedies))
                         .map_or_else(|problem| (Vec::new(), Some(problem)), |own| (own.notes, own.problem));
                     self.note(vm, notes);
                     failed.extend(problem.map(|problem| (vm.clone(), problem)));

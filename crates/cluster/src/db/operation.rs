@@ -46,6 +46,9 @@ pub struct Stage {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_stalled: bool,
     pub notes: Vec<String>,
+    /// JSON: the remedies that the texts mention. Earlier releases drop them, so their size must not decide anything.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remedies: Option<String>,
     /// JSON.
     pub result: Option<String>,
 }

@@ -2,7 +2,7 @@
 
 use crate::api::Api;
 use anyhow::{Result, ensure};
-use csv_api_client::model::{BatchOutcome, Change, Node, Vm, VmBatch};
+use csv_api_client::model::{BatchOutcome, Change, Node, Vm, VmBatch, for_csvctl};
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("selection").required(true))]
@@ -58,7 +58,8 @@ pub(crate) fn report(api: &Api, change: Change, success: impl Fn(&str) -> String
     if !outcomes.is_empty() || change.task.as_ref().is_none_or(|task| task.problem.is_none()) {
         api.print(outcomes, ["VM", "RESULT"], |BatchOutcome { vm, error, warning }| {
             let result = error.unwrap_or_else(|| success(&vm));
-            [vm, warning.map_or(result.clone(), |warning| format!("{result}; warning: {warning}"))]
+            let result = warning.map_or(result.clone(), |warning| format!("{result}; warning: {warning}"));
+            [vm, for_csvctl(&result, change.task.as_ref().map_or(&[], |task| &task.remedies))]
         })?;
     }
     change.check().map(drop)
