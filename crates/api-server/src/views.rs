@@ -52,6 +52,7 @@ pub(crate) fn group(
         at_unix_ms: of.at_unix_ms,
         why: of.why.clone(),
     });
+    let vms = Vec::from_iter(names::resources_of(db, &group.name).filter(|of| of.is_machine()));
     Ok(model::Group {
         name: group.name.clone(),
         state: group.state.to_string(),
@@ -92,6 +93,9 @@ pub(crate) fn group(
         failovers_unix_ms: group.failovers.clone(),
         failovers_allowed: policy.failover_threshold.unwrap_or(other_nodes.max(1)),
         given_up: group.given_up.clone(),
+        vms: vms.iter().map(|vm| vm.name.clone()).collect(),
+        has_template: vms.iter().any(|vm| vm.is_template()),
+        away_at: vms.iter().find_map(|vm| Some(csv_tasks::sites::custody::lost(db, db.vm_id(vm))?.site)),
     })
 }
 

@@ -144,7 +144,7 @@ pub fn prepare(device: &Path, force: bool) -> Result<Lun, WitnessIoError> {
     let found = probe_before_format(&lun)?;
     if !found.is_blank() && !force {
         let next = match read_header(&lun) {
-            Ok(_) => "If no cluster uses that witness any more, repeat with --force",
+            Ok(_) => "If no cluster uses that witness any more, add --force",
             Err(_) => "Check that it is the right LUN, or choose an empty one",
         };
         return Err(WitnessIoError::Occupied { lun: path, found: found.describe(), next });

@@ -6,6 +6,7 @@ use crate::{Ledger, Running};
 use csv_api_client::model::ClusterStatus;
 use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
+use csv_api_client::model::Remedy;
 use csv_cluster::db::{Applied, ClusterDb, Command, Refused};
 use csv_cluster::db::{Batch, Claim, Operations};
 use csv_cluster::groups::manager::GroupView;
@@ -224,8 +225,9 @@ pub fn property_revision(db: &ClusterDb, key: &str) -> u64 {
 /// The problem that a refusal of the database stands for.
 pub fn refusal(refused: Refused) -> Problem {
     if let Refused::Claimed { id, .. } = &refused {
-        let next = format!("Wait for it with `csvctl task follow {id}`, or cancel it.");
-        return Problem::refusal(ProblemKind::Conflict, refused, &next);
+        let remedy = Remedy::FollowTask { id: id.clone() };
+        return Problem::refusal(ProblemKind::Conflict, refused, "Cancel it, or {} and wait for it.")
+            .with_remedy(remedy);
     }
     if let Refused::Changed { .. } = &refused {
         return Problem::refusal(ProblemKind::Outdated, refused, "Read it again, and repeat the request.");

@@ -2,7 +2,7 @@
 
 use crate::{Backend, Result, names, proxmox};
 use csv_api_client::model::ProblemKind;
-use csv_api_client::model::{FileHolder, Problem};
+use csv_api_client::model::{FileHolder, Problem, Remedy};
 use csv_cluster::db::Volume;
 use csv_node_tools::request;
 use std::collections::BTreeSet;
@@ -35,12 +35,13 @@ pub fn refuse_under<'a>(
     let (why, next) = if !guests.is_empty() {
         (
             format!("these running guests would lose their storage: {}", told(&guests)),
-            "Shut them down first, or add --force.",
+            "Shut them down first, or {}.",
         )
     } else if !unknown.is_empty() {
-        (format!("guests may be running on {}", told(&unknown)), "Try again, or add --force.")
+        (format!("guests may be running on {}", told(&unknown)), "Try again, or {}.")
     } else {
         return Ok(());
     };
-    Err(Problem::new(ProblemKind::Conflict, format!("cannot {action}: {why}"), next))
+    Err(Problem::new(ProblemKind::Conflict, format!("cannot {action}: {why}"), next)
+        .with_remedy(Remedy::DespiteGuests))
 }

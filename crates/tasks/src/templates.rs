@@ -2,7 +2,7 @@
 
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Result, Running, names};
-use csv_api_client::model::{Deployment, Problem, ProblemKind};
+use csv_api_client::model::{Deployment, Problem, ProblemKind, Remedy};
 use csv_cluster::db::{ClusterDb, Resource};
 use csv_file_helper::files::{Operation, VmFilesJob};
 use csv_resource_host::api::address_with_prefix;
@@ -47,15 +47,13 @@ pub fn check_not_template(vm: &Resource, what: &str) -> Result<()> {
     if !vm.is_template() {
         return Ok(());
     }
-    let next = format!(
-        "Create VMs from it with `csvctl vm deploy {0} NAME`, or make it a VM with `csvctl vm template {0} --revert`.",
-        vm.name
-    );
     Err(Problem::new(
         ProblemKind::Conflict,
         format!("{} is a template, which cannot be {what}", vm.name),
-        &next,
-    ))
+        "To create VMs from it, {}. To make it a VM, {}.",
+    )
+    .with_remedy(Remedy::Deploy { template: vm.name.clone() })
+    .with_remedy(Remedy::Convert { vm: vm.name.clone(), to_template: false }))
 }
 
 /// Refuses to replace a template's disks with those of a VM.

@@ -5,7 +5,7 @@ use crate::paths::readable;
 use crate::worker::in_helper;
 use crate::{Backend, Result, names, usage};
 use csv_api_client::model::ProblemKind;
-use csv_api_client::model::{Problem, VmDisk};
+use csv_api_client::model::{Problem, Remedy, VmDisk};
 use csv_cluster::db::{ClusterDb, Command, GroupState, Resource, ResourceChange, ResourceState, Volume};
 use csv_file_helper::files::{DiskJob, DiskStep, Intent, Operation};
 use csv_node_tools::request;
@@ -73,11 +73,8 @@ impl<'a> Guest<'a> {
             return Ok(true);
         }
         let detail = format!("{} is starting, stopping, moving or has failed", self.vm.name);
-        Err(Problem::new(
-            ProblemKind::Conflict,
-            detail,
-            "Try again when it is running, or stop it with `csvctl vm stop`.",
-        ))
+        Err(Problem::new(ProblemKind::Conflict, detail, "Try again when it is running, or {}.")
+            .with_remedy(Remedy::StopVm { vm: self.vm.name.clone() }))
     }
 
     pub(crate) fn operation(&self, step: DiskStep) -> Operation {

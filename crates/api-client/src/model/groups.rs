@@ -36,6 +36,15 @@ pub struct Group {
     pub failovers_allowed: u32,
     /// Why the cluster has stopped failing it over.
     pub given_up: Option<String>,
+    /// The VMs among its resources.
+    #[serde(default)]
+    pub vms: Vec<String>,
+    /// One of them is a template, so the group cannot start.
+    #[serde(default)]
+    pub has_template: bool,
+    /// The site that has one of them, so the group cannot start here.
+    #[serde(default)]
+    pub away_at: Option<String>,
 }
 
 /// A move in progress. Lists report only its target.

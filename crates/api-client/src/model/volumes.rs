@@ -38,6 +38,15 @@ pub struct Volume {
     pub members: Vec<VolumeMember>,
     /// The transport to the coordinator: auto, port or smb.
     pub control: String,
+    /// Maintenance is requested, so reads and writes wait.
+    #[serde(default)]
+    pub maintenance: bool,
+    /// Redirected I/O is requested for all nodes.
+    #[serde(default)]
+    pub redirected: bool,
+    /// The single nodes for which it is requested.
+    #[serde(default)]
+    pub redirected_nodes: Vec<String>,
 }
 
 /// How one node accesses the data of a volume.

@@ -5,7 +5,7 @@ use crate::call::Call;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{
     BackupFilter, BackupHold, BackupPruning, BackupVerification, Change, NewBackup, Problem, Protection,
-    VmBackup, VmRecovery,
+    Remedy, VmBackup, VmRecovery,
 };
 use csv_cluster::db::{OWNERS_LEVEL, Refused};
 use csv_file_helper::backup::Listed;
@@ -121,10 +121,11 @@ pub(crate) fn prune(
         Job { title: format!("Prune backups in {directory}"), can_cancel: true, ..Job::default() },
         move |_, task| {
             let (mut deleted, own) = (0, task.node().db()?.id);
-            let clusters = shelves.iter().flatten().filter_map(|listed| match backups::view(listed).owner? {
-                Owner::Schedule { name, cluster, .. } => (Some(name) == schedule).then_some(cluster),
-                Owner::Person { .. } | Owner::Undo { .. } => None,
-            });
+            let clusters =
+                shelves.iter().flatten().filter_map(|listed| match backups::view(listed).owner? {
+                    Owner::Schedule { name, cluster, .. } => (Some(name) == schedule).then_some(cluster),
+                    Owner::Person { .. } | Owner::Undo { .. } => None,
+                });
             let clusters = std::collections::BTreeSet::from_iter(clusters);
             // Another cluster's schedule is meant only if the name leaves no doubt, as after the loss of that cluster.
             let meant = clusters.first().copied().filter(|_| clusters.len() == 1).unwrap_or(own);
@@ -133,15 +134,26 @@ pub(crate) fn prune(
                 for owner in shelf.iter().filter_map(|listed| backups::view(listed).owner) {
                     let Owner::Schedule { name, cluster, .. } = &owner else { continue };
                     if schedule.as_ref() != Some(name) {
-                        task.note([format!("the backups of schedule {name} were left alone; select them with --schedule {name}")]);
+                        let remedy = Remedy::ChooseSchedule { schedule: name.clone() };
+                        task.note([format!(
+                            "the backups of schedule {name} were left alone; to prune them, {remedy}"
+                        )]);
+                        task.offer(&[remedy.into()]);
                     } else if *cluster != meant {
-                        task.note([format!("the backups of another cluster's schedule {name} were left alone")]);
+                        task.note([format!(
+                            "the backups of another cluster's schedule {name} were left alone"
+                        )]);
                     } else if !owners.iter().any(|other| other.is(&owner)) {
                         owners.push(owner);
                     }
                 }
                 for owner in owners {
-                    let names = backups::prune(task, &directory, shelf.clone(), &Pruner { owner, rules: retention.clone() })?;
+                    let names = backups::prune(
+                        task,
+                        &directory,
+                        shelf.clone(),
+                        &Pruner { owner, rules: retention.clone() },
+                    )?;
                     shelf.retain(|listed| !names.contains(&listed.name));
                     deleted += names.len();
                 }

@@ -5,7 +5,7 @@ use super::sites::{RECORDS_PER_COMMIT, WIDTH};
 use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::{
-    Change, FailoverAction, FailoverStep, PlanFilter, Problem, ProblemKind, RequestedVm, SiteFailover,
+    Change, FailoverAction, FailoverStep, PlanFilter, Problem, ProblemKind, Remedy, RequestedVm, SiteFailover,
 };
 use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL};
 use csv_cluster::groups::manager::GroupView;
@@ -39,7 +39,8 @@ fn newest<'a>(sets: &'a [ReplicaSet], named: Option<&str>, now_unix_ms: u64) -> 
                 last.label().name,
                 other.label().name
             );
-            Err(Problem::new(ProblemKind::Conflict, detail, "Choose one with --snapshot."))
+            Err(Problem::new(ProblemKind::Conflict, detail, "To choose one, {}.")
+                .with_remedy(Remedy::ChooseReplica))
         }
         Some(_) | None => Ok(last),
     }
@@ -307,22 +308,28 @@ impl Failover {
         let (detail, next) = if self.order.snapshot.is_some() {
             (
                 "the other site is up, and has its present state",
-                "Omit --snapshot, or stop it there and add --force.",
+                format!("Either {}, or stop it there and {}.", Remedy::OmitReplica, Remedy::ForceFailover),
             )
         } else if Peer::of(db, cluster).is_none_or(|peer| !peer.takes_requests) {
             (
                 "the other site is up, and its release cannot hand VMs over",
-                "Upgrade it, or stop the VM there, wait for a replica and add --force.",
+                format!(
+                    "Upgrade it, or stop the VM there, wait for a replica and {}.",
+                    Remedy::ForceFailover
+                ),
             )
         } else if !is_heard {
             (
                 "the other site has stopped responding during the move",
-                "Repeat the command. If that site stays silent, it uses the newest replica.",
+                "Repeat the command. If that site stays silent, it uses the newest replica.".to_owned(),
             )
         } else {
             return None;
         };
-        Some(Problem::new(ProblemKind::Conflict, detail, next))
+        Some(
+            Problem::new(ProblemKind::Conflict, detail, &next)
+                .recognizing([Remedy::OmitReplica, Remedy::ForceFailover]),
+        )
     }
 
     fn run(&self, batch: &mut Batch<'_>) -> Result<()> {

@@ -10,8 +10,8 @@ use super::vms;
 use crate::call::{Api, Call};
 use crate::{Result, names};
 use csv_api_client::model::{
-    BatchOutcome, Change, Problem, ProblemKind, RequestedVm, ReturnedVm, RosterVm, SiteFailback, SiteRequest,
-    SiteReturn, VmStop,
+    BatchOutcome, Change, Problem, ProblemKind, Remedy, RequestedVm, ReturnedVm, RosterVm, SiteFailback,
+    SiteRequest, SiteReturn, VmStop,
 };
 use csv_cluster::db::{Claim, ClusterDb, FLEET_LEVEL, Resource};
 use csv_tasks::kinds::remove_vm::RemoveVm;
@@ -351,9 +351,14 @@ pub(crate) fn fail_back(call: &Call, SiteFailback { to, vms, trust }: SiteFailba
     let (node, db) = (call.node(), call.fresh_db()?);
     node.check_level(FLEET_LEVEL)?;
     let remembered = || Some(format!("[{}]", node.load::<String>(FAILBACK_TO_KEY)?));
-    let to = to
-        .or_else(remembered)
-        .ok_or_else(|| Problem::invalid("the first failback needs the other site's host; add --to HOST"))?;
+    let to = to.or_else(remembered).ok_or_else(|| {
+        Problem::refusal(
+            ProblemKind::Invalid,
+            "the first failback needs the other site's host",
+            "To name it, {}.",
+        )
+        .with_remedy(Remedy::ChooseHost)
+    })?;
     let to = Destination::parse(&to)?;
     let is_due = |vm: &&Resource| match custody::lost(&db, db.vm_id(vm)) {
         Some(_) => {

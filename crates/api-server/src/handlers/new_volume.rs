@@ -32,6 +32,7 @@ pub(crate) fn format(call: &Call, spec: VolumeFormat) -> Result<Change> {
                 format!("a LUN is being formatted, possibly this one: {}", problem.detail),
                 &problem.next,
             )
+            .recognizing(problem.remedies.into_iter().map(|advice| advice.remedy))
         } else {
             problem
         }

@@ -3,7 +3,7 @@
 use crate::call::Call;
 use crate::{Result, names};
 use csv_api_client::model::{
-    Change, JoinToken, NewDiskWitness, NewWitnessNode, Problem, Quorum, QuorumSpec, QuorumStatus,
+    Change, JoinToken, NewDiskWitness, NewWitnessNode, Problem, Quorum, QuorumSpec, QuorumStatus, Remedy,
 };
 use csv_cluster::db::{Command, Witness};
 use csv_node_tools::request;
@@ -49,8 +49,10 @@ pub(crate) fn disk_witness(call: &Call, new: NewDiskWitness) -> Result<Change> {
     super::disks::check_node(call, &new.device, new.lun_node.as_deref())?;
     let (device, name) =
         (super::disks::absolute(&new.device)?, new.name.unwrap_or_else(|| WITNESS_NAME.to_owned()));
-    let unseen =
-        call.node().ask(request::MakeDiskWitness { device, name: name.clone(), force: new.force })?;
+    let unseen = call
+        .node()
+        .ask(request::MakeDiskWitness { device, name: name.clone(), force: new.force })
+        .map_err(|problem| problem.recognizing([Remedy::Overwrite]))?;
     unseen.iter().for_each(|why| call.node().event("witness-failed", why.clone()));
     let advice = (!unseen.is_empty()).then(|| {
         format!(

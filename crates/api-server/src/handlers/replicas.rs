@@ -5,8 +5,8 @@ use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{
-    Change, NewTransfer, Problem, ReceivedSnapshot, ReplicaVerification, Retention, Role, SnapshotOffer,
-    TransferStart,
+    Change, NewTransfer, Problem, ReceivedSnapshot, Remedy, ReplicaVerification, Retention, Role,
+    SnapshotOffer, TransferStart,
 };
 use csv_file_helper::replication::Destination;
 use csv_tasks::runner::Job;
@@ -136,8 +136,9 @@ pub(crate) fn verify(call: &Call, ReplicaVerification { to, mibps }: ReplicaVeri
         Problem::new(
             ProblemKind::Invalid,
             format!("no schedule replicates snapshot {}", call.name()),
-            "Say where its other copy is, with --to.",
+            "To name its other copy, {}.",
         )
+        .with_remedy(Remedy::ChooseCopy)
     })?;
     let to = match to.parse().map_err(Problem::invalid)? {
         Destination { host: None, volume } => volumes::named(&db, &volume)?.name.clone(),

@@ -5,8 +5,8 @@ use crate::{Backend, Result};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{
     Change, DiffPage, DiffPageQuery, DiffQuery, FileDiff, NewClone, NewSnapshot, NewVmSnapshot, Problem,
-    Role, Snapshot, SnapshotFilter, SnapshotHold, SnapshotQuery, SnapshotRestore, Snapshots, UsagePage,
-    UsagePageQuery, VmClone, VmRestore,
+    Remedy, Role, Snapshot, SnapshotFilter, SnapshotHold, SnapshotQuery, SnapshotRestore, Snapshots,
+    UsagePage, UsagePageQuery, VmClone, VmRestore,
 };
 use csv_tasks::kinds::clone_vm::CloneVm;
 use csv_tasks::kinds::new_file::{Contents, NewFile};
@@ -73,7 +73,8 @@ fn check_meant(call: &Call, parts: &[Part]) -> Result<()> {
     }
     let detail =
         format!("only a received copy of snapshot {} was found, on {}", call.name(), parts[0].volume);
-    Err(Problem::new(ProblemKind::Conflict, detail, "If you mean that copy, select it with --volume."))
+    Err(Problem::new(ProblemKind::Conflict, detail, "If you mean that copy, {}.")
+        .with_remedy(Remedy::ChooseVolume))
 }
 
 pub(crate) fn create(call: &Call, NewSnapshot { name, paths }: NewSnapshot) -> Result<Change> {
@@ -161,10 +162,12 @@ pub(crate) fn changes(call: &Call) -> Result<DiffPage> {
 /// The selected snapshot, for a request that concerns one volume.
 pub(super) fn one_part(call: &Call) -> Result<Part> {
     let [only] = &selected(call)?[..] else {
-        return Err(Problem::invalid(format!(
-            "snapshot {} spans several volumes; select one with --volume",
-            call.name()
-        )));
+        return Err(Problem::refusal(
+            ProblemKind::Invalid,
+            format!("snapshot {} spans several volumes", call.name()),
+            "To select one, {}.",
+        )
+        .with_remedy(Remedy::ChooseVolume));
     };
     Ok(only.clone())
 }

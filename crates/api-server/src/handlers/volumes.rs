@@ -7,7 +7,7 @@ use crate::{Result, names};
 use csv_api_client::model::DespiteGuests;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{
-    Change, ModeSpec, NodeMode, Problem, Volume, VolumeMember, VolumeMove, VolumeRemoval, VolumeSpec,
+    Change, ModeSpec, NodeMode, Problem, Remedy, Volume, VolumeMember, VolumeMove, VolumeRemoval, VolumeSpec,
 };
 use csv_api_client::text::word;
 use csv_cluster::db::{self, ClusterDb, Command, VolumeSetting, VolumeState, stays_key};
@@ -51,6 +51,7 @@ fn shown(call: &Call, db: &ClusterDb, rows: &Rows, volume: &db::Volume) -> Volum
         incarnation: of.incarnation,
         state: word(of.state),
     };
+    let settings = db::VolumeSettings::of(db, &volume.name);
     Volume {
         name: volume.name.clone(),
         path: call.node().config().mount_dir.join(volume.directory()).display().to_string(),
@@ -62,7 +63,10 @@ fn shown(call: &Call, db: &ClusterDb, rows: &Rows, volume: &db::Volume) -> Volum
         since_unix_ms: volume.since_unix_ms,
         online: volume.want_online,
         members: volume.members.iter().map(member).collect(),
-        control: word(db::VolumeSettings::of(db, &volume.name).control),
+        control: word(settings.control),
+        maintenance: settings.maintenance,
+        redirected: settings.redirect_all,
+        redirected_nodes: settings.redirect_nodes.iter().map(|node| db.node_name(*node)).collect(),
         fs: volume.fs.clone(),
         state: volume.state.to_string().to_lowercase(),
         reason: db
@@ -177,12 +181,14 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
         // Its own images and snapshots cannot be read, and leave with it.
         usage.unknown.retain(|_| usage.former_backing.is_empty());
         if let Err(Problem { detail: why, .. }) = usage.check() {
-            let next = "Move or remove what uses the volume. To add the volume again afterwards, remove it with --force.";
+            let next =
+                "Move or remove what uses the volume. If you will add the volume again afterwards, {}.";
             return Err(Problem::new(
                 ProblemKind::Conflict,
                 format!("cannot remove {}: {why}", volume.directory()),
                 next,
-            ));
+            )
+            .with_remedy(Remedy::ForceRemoval));
         }
     }
     let stays = (!volume.want_online)

@@ -113,7 +113,7 @@ fn unavailable(path: &Path) -> Problem {
     Problem::refusal(
         ProblemKind::Conflict,
         detail,
-        "Bring its volume online, or use `csvctl vm clone --snapshot`.",
+        "Bring its volume online, or clone the VM from the snapshot.",
     )
 }
 
@@ -184,7 +184,7 @@ fn check_backing(
     Err(Problem::refusal(
         ProblemKind::Conflict,
         detail,
-        "Put that file back, as with `csvctl snapshot restore`, and try again.",
+        "Restore that file from the snapshot, and try again.",
     ))
 }
 

@@ -9,6 +9,7 @@ use crate::wait::Goal;
 use crate::{Result, Running};
 use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
+use csv_api_client::model::Remedy;
 use csv_cluster::db::{Claim, ClusterDb, Command, ResourceState};
 use serde::{Deserialize, Serialize};
 
@@ -31,12 +32,12 @@ impl Reboot {
         if !task.is_repetition()
             && (vm.status.state != ResourceState::Online || !crate::edits::is_wanted(&db, vm))
         {
-            let next = format!("Start it with `csvctl vm start {name}`.");
             return Err(Problem::new(
                 ProblemKind::Conflict,
                 format!("{name} is not running ({})", vm.status.state),
-                &next,
-            ));
+                "To boot it, {}.",
+            )
+            .with_remedy(Remedy::StartVm { vm: name.to_string() }));
         }
         if vm.properties.get("offline_action").is_some_and(|action| action != "shutdown")
             && vm.status.state == ResourceState::Online

@@ -8,6 +8,7 @@ use crate::vm_disks::Guest;
 use crate::{Result, Running};
 use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
+use csv_api_client::model::Remedy;
 use csv_cluster::db::{Claim, ClusterDb, Command, ResourceChange};
 use csv_file_helper::files::DiskStep;
 use csv_vm::qemu::IDENTITY;
@@ -48,13 +49,12 @@ impl RenameVm {
         // This reads the definition of a libvirt guest, which the next step must edit.
         guest.devices()?;
         if guest.is_built_in() && guest.on_volumes(DiskStep::IsSaved)? {
-            let next =
-                format!("Start it and shut it down, or run `csvctl vm control {} discard-saved`.", self.from);
             return Err(Problem::new(
                 ProblemKind::Conflict,
                 format!("{} has a saved state, which records its name", self.from),
-                &next,
-            ));
+                "Start it and shut it down, or {}.",
+            )
+            .with_remedy(Remedy::DiscardSaved { vm: self.from.clone() }));
         }
         task.commit_with(self.commands(&guest.db)?);
         Ok(Flow::Next)

@@ -11,6 +11,7 @@ use crate::{Result, Running, paths, usage};
 use crate::{edits, names};
 use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
+use csv_api_client::model::Remedy;
 use csv_cluster::db::{Access, Claim};
 use csv_file_helper::files::{Intent, Operation, Subject, User, VmFiles, VmFilesJob};
 use csv_types::snapshot::{Key, Label, RefusalKind, Request, Selection};
@@ -181,8 +182,9 @@ impl RestoreFiles {
             return Err(Problem::refusal(
                 ProblemKind::Conflict,
                 detail,
-                "Move that file away, restore fewer paths, or use --merge.",
-            ));
+                "Move that file away, restore fewer paths, or {}.",
+            )
+            .with_remedy(Remedy::Merge));
         }
         let volumes = Vec::from_iter(self.files.paths.keys().cloned());
         self.undo = (!volumes.is_empty()).then(|| UndoSnapshot::new(task, None, volumes)).transpose()?;

@@ -7,6 +7,7 @@ use crate::snapshots::vm;
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Result, Running, paths};
 use csv_api_client::model::Problem;
+use csv_api_client::model::Remedy;
 use csv_cluster::db::{ClusterDb, Resource};
 use csv_file_helper::files::{Operation, Placement, Staged, VmFiles, VmFilesJob};
 use csv_types::snapshot::{Label, Owner, Request, Selection};
@@ -154,19 +155,12 @@ pub(super) fn keep(
 
 /// Notes how to undo the restore, and returns that command.
 pub(super) fn announce(task: &Running, undo: &UndoSnapshot, vm: Option<&str>) -> String {
-    let command = match vm {
-        Some(vm) if undo.detached.is_empty() => format!("csvctl vm restore {vm} {}", undo.name),
-        Some(vm) => format!(
-            "csvctl vm restore {vm} {0} && csvctl snapshot restore {0} {1}",
-            undo.name,
-            shell_words::join(&undo.detached)
-        ),
-        None => format!("csvctl snapshot restore {}", undo.name),
-    };
-    let kept = match undo.is_held {
-        true => format!("until you run `csvctl snapshot release {}`", undo.name),
-        false => format!("for {KEPT_DAYS} days"),
-    };
-    task.note([format!("what was replaced is kept {kept}; to undo the restore, run `{command}`")]);
+    let paths = if vm.is_some() { undo.detached.clone() } else { Vec::new() };
+    let command = csv_api_client::model::restore_command(&undo.name, vm, &paths);
+    let restore = Remedy::Restore { snapshot: undo.name.clone(), vm: vm.map(str::to_owned), paths };
+    let release = Remedy::ReleaseSnapshot { snapshot: undo.name.clone() };
+    let kept = if undo.is_held { format!("until you {release}") } else { format!("for {KEPT_DAYS} days") };
+    task.note([format!("what was replaced is kept {kept}; to undo the restore, {restore}")]);
+    task.offer(&Vec::from_iter([restore].into_iter().chain(undo.is_held.then_some(release)).map(Into::into)));
     command
 }

@@ -4,7 +4,7 @@ use super::store::{Failure, Filter, Outcome, Report, Store, retrying, unexpected
 use crate::retention::{self, Dated};
 use crate::{Backend, Result, Running};
 use csv_api_client::model::ProblemKind;
-use csv_api_client::model::{self, Problem, Retention, Role, SnapshotOrigin, SnapshotVm};
+use csv_api_client::model::{self, Problem, Remedy, Retention, Role, SnapshotOrigin, SnapshotVm};
 use csv_cluster::db::{Access, Claim, ClusterDb};
 use csv_types::mount_point;
 use csv_types::snapshot::{DIRECTORY, Key, Label, Reply, Request, Snapshot, VmPart, damage_message};
@@ -215,7 +215,8 @@ impl Inventory {
         if parts[1..].iter().any(|part| part.label().id != first.label().id || part.label().is_received) {
             let volumes: Vec<&str> = parts.iter().map(|part| part.volume.as_str()).collect();
             let detail = format!("there are several snapshots named {name}, on {}", volumes.join(", "));
-            return Err(Problem::new(ProblemKind::Conflict, detail, "Select one with --volume."));
+            return Err(Problem::new(ProblemKind::Conflict, detail, "To select one, {}.")
+                .with_remedy(Remedy::ChooseVolume));
         }
         Ok(parts)
     }
@@ -235,7 +236,8 @@ impl Inventory {
             let detail = format!(
                 "snapshot {name} is damaged on {volume}, and another volume may have one of that name"
             );
-            return Err(Problem::new(ProblemKind::Conflict, detail, "Select one with --volume."));
+            return Err(Problem::new(ProblemKind::Conflict, detail, "To select one, {}.")
+                .with_remedy(Remedy::ChooseVolume));
         }
         Ok(Some(volume))
     }
@@ -268,8 +270,9 @@ impl Inventory {
                 Problem::new(
                     ProblemKind::Unavailable,
                     detail,
-                    "Bring that volume online, or select another with --volume.",
+                    "Bring that volume online, or {} to select another.",
                 )
+                .with_remedy(Remedy::ChooseVolume)
             }
         }
     }
@@ -292,11 +295,8 @@ pub fn check_complete(parts: &[Part]) -> Result<()> {
         return Ok(());
     };
     let detail = format!("the part of snapshot {} on {volume} is missing or unavailable", part.label().name);
-    Err(Problem::new(
-        ProblemKind::Conflict,
-        detail,
-        "Bring that volume online, or select one part with --volume.",
-    ))
+    Err(Problem::new(ProblemKind::Conflict, detail, "Bring that volume online, or {} to select one part.")
+        .with_remedy(Remedy::ChooseVolume))
 }
 
 /// The IDs of the snapshots that `rules` do not keep, oldest first. `parts` is ordered by age. Held ones are kept and do not count.

@@ -12,6 +12,7 @@ use crate::worker::{COPY_LIMIT_S, SHORT_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running, names};
 use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
+use csv_api_client::model::Remedy;
 use csv_cluster::db::{ClusterDb, GroupPolicy, Resource, ResourcePolicy, ResourceState, Volume};
 use csv_file_helper::files::{Operation, VmFiles, VmFilesJob};
 use csv_types::NodeId;
@@ -193,15 +194,13 @@ pub(crate) fn check_backing(task: &Running, db: &ClusterDb, label: &VmLabel, nam
             Err(problem) if problem.kind == ProblemKind::NotFound => "does not exist",
             Err(problem) => return Err(problem),
         };
-        let all = Vec::from_iter(label.captured().into_iter().map(String::as_str)).join(" ");
-        let next = format!(
-            "If nothing else needs its present contents, put the whole chain back with `csvctl snapshot restore {name} {all}`."
-        );
+        let paths = label.captured().into_iter().cloned().collect();
         return Err(Problem::refusal(
             ProblemKind::Conflict,
             format!("snapshot {name} needs the backing file {file}, which {why}"),
-            &next,
-        ));
+            "If nothing else needs its present contents, {} to put the whole chain back.",
+        )
+        .with_remedy(Remedy::Restore { snapshot: name.to_string(), vm: None, paths }));
     }
     Ok(())
 }

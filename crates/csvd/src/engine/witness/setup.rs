@@ -134,7 +134,7 @@ fn check_reservations(device: &Path, key: u64, force: bool) -> Result<()> {
         && !force
     {
         bail!(
-            "{} is reserved (key {:#x}, {}); nothing was changed. If the reservation holder no longer exists, retry with --force",
+            "{} is reserved (key {:#x}, {}); nothing was changed. If the reservation holder no longer exists, add --force",
             device.display(),
             holder.key,
             holder.kind
