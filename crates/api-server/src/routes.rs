@@ -3,7 +3,7 @@
 use crate::handlers::{
     access, backups, balance, balancers, batches, cluster, control, disk_compactions, disk_imports,
     disk_moves, disks, failovers, files, groups, handovers, history, level, libvirt, lines, moves, networks,
-    new_volume, nodes, quorum, rehearsals, renames, replicas, resources, rolling_updates, schedules,
+    new_volume, nodes, quorum, rehearsals, removed, renames, replicas, resources, rolling_updates, schedules,
     shutdown, sites, snapshots, subvolumes, takeovers, templates, types, upkeep, vm_devices, vm_edits, vms,
     volumes, watch,
 };
@@ -68,6 +68,7 @@ pub(crate) fn all() -> Router {
         of_templates,
         of_groups,
         of_vms,
+        of_removed_vms,
         of_devices,
         of_people,
     ] {
@@ -537,6 +538,18 @@ fn of_groups(router: &mut Router) {
     router.one(read("GET /v1/types/{name}", "Get a type, an OCF agent or a systemd unit."), types::get);
     router.change(administer("PUT /v1/types/{name}", "Register a type or its manifest."), types::put);
     router.at_once(administer("DELETE /v1/types/{name}", "Unregister an unused type."), types::remove);
+}
+
+fn of_removed_vms(router: &mut Router) {
+    router.list(read("GET /v1/removed-vms", "List the removed VMs that still have copies."), removed::list);
+    router.change(
+        administer("POST /v1/vms/{name}/purge", "Delete the copies of a removed VM. Result: `Purged`."),
+        removed::purge,
+    );
+    router.change(
+        administer("POST /v1/replica-removals", "Delete replicas of VMs that their cluster has removed."),
+        removed::delete_replicas,
+    );
 }
 
 fn of_vms(router: &mut Router) {

@@ -4,7 +4,9 @@ use crate::api::{Api, path};
 use crate::output::{columns, dash, or_dash, since, size};
 use crate::snapshot::query;
 use anyhow::{Result, ensure};
-use csv_api_client::model::{Ranking, Timeline, VmHistory, VmRates, Volume, VolumeHistory, VolumeSpace};
+use csv_api_client::model::{
+    Ranking, Timeline, VmHistory, VmRates, VmStanding, Volume, VolumeHistory, VolumeSpace,
+};
 use csv_api_client::text::word;
 use csv_types::input::{self, Unit};
 use std::collections::BTreeMap;
@@ -105,17 +107,29 @@ fn space(api: &Api, volume: Option<&String>) -> Result<()> {
         .iter()
         .map(|name| api.get(&path("volumes", name, "/space")))
         .collect::<Result<Vec<VolumeSpace>>>()?;
-    let mut vms = BTreeMap::<&String, (u64, u64, Vec<&str>)>::new();
+    let mut vms = BTreeMap::<(&String, VmStanding), ([u64; 3], Vec<&str>)>::new();
     for (volume, vm) in all.iter().flat_map(|of| of.vms.iter().map(move |vm| (&of.volume, vm))) {
-        let (own, shared, volumes) = vms.entry(&vm.vm).or_default();
-        (*own, *shared) = (*own + vm.own_bytes, *shared + vm.shared_bytes);
+        let (sums, volumes) = vms.entry((&vm.vm, vm.standing)).or_default();
+        sums.iter_mut()
+            .zip([vm.own_bytes, vm.shared_bytes, vm.snapshot_bytes])
+            .for_each(|(sum, more)| *sum += more);
         volumes.push(volume);
     }
     let mut vms = Vec::from_iter(vms);
-    vms.sort_by_key(|(_, (own, shared, _))| std::cmp::Reverse((*own, *shared)));
-    let vms = vms
-        .into_iter()
-        .map(|(name, (own, shared, volumes))| [name.clone(), size(own), size(shared), volumes.join(", ")]);
+    vms.sort_by_key(|(_, ([own, shared, snapshots], _))| std::cmp::Reverse((own + snapshots, *shared)));
+    let vms = vms.into_iter().map(|((name, standing), (sums, volumes))| {
+        let [own, shared, snapshots] = sums.map(size);
+        let title = match standing {
+            VmStanding::Present => name.clone(),
+            VmStanding::Elsewhere => format!("{name} (replica)"),
+            VmStanding::Removed => format!("{name} (removed)"),
+        };
+        [title, own, shared, snapshots, volumes.join(", ")]
+    });
+    // Backups are on no volume. A cluster of an earlier release lacks the route.
+    let removed: Vec<_> = if api.json { Vec::new() } else { api.get("/v1/removed-vms").unwrap_or_default() };
+    let removed =
+        if removed.is_empty() { String::new() } else { format!("\n{}", crate::vm::removed::table(&removed)) };
     let totals = all.iter().map(|of| {
         let [total, used, own, shared, snapshots, other] =
             [of.size_bytes, of.used_bytes, of.own_bytes, of.shared_bytes, of.snapshot_bytes, of.other_bytes]
@@ -123,7 +137,9 @@ fn space(api: &Api, volume: Option<&String>) -> Result<()> {
         [of.volume.clone(), total, used, own, shared, snapshots, other]
     });
     let totals = columns(["VOLUME", "SIZE", "USED", "OWN", "SHARED", "SNAPSHOTS", "OTHER"], totals);
-    api.show(&all, || format!("{totals}\n{}", columns(["VM", "OWN", "SHARED", "VOLUMES"], vms)))
+    api.show(&all, || {
+        format!("{totals}\n{}{removed}", columns(["VM", "OWN", "SHARED", "SNAPSHOTS", "VOLUMES"], vms))
+    })
 }
 
 pub(crate) fn top(api: &Api, TopArgs { sort, volume, period }: &TopArgs) -> Result<()> {

@@ -22,6 +22,26 @@ fn owner_of(listed: &Listed) -> Option<&Owner> {
     listed.manifest.as_ref()?.owner.as_ref()
 }
 
+/// The names of the backups of one series that `kept` does not keep.
+pub(crate) fn dropped<'a>(
+    series: &[&'a Listed],
+    kept: impl Fn(&[Dated]) -> Result<Vec<bool>>,
+) -> Result<BTreeSet<&'a String>> {
+    let kept_if = |is_good: fn(&Listed) -> bool| {
+        let dated =
+            |listed: &&Listed| Dated { unix_ms: view(listed).created_unix_ms, is_good: is_good(listed) };
+        kept(&Vec::from_iter(series.iter().map(dated)))
+    };
+    // The damage may be a passing read error, so a damaged backup keeps its place too.
+    let kept = kept_if(|listed| listed.damage.is_none())?.into_iter().zip(kept_if(|_| true)?);
+    Ok(series
+        .iter()
+        .zip(kept)
+        .filter(|(_, (as_found, if_intact))| !as_found && !if_intact)
+        .map(|(listed, _)| &listed.name)
+        .collect())
+}
+
 impl Pruner {
     /// The schedules that back the VM up to this directory.
     pub(crate) fn covering(db: &ClusterDb, vm: Uuid, directory: &str) -> Vec<Pruner> {
@@ -41,19 +61,7 @@ impl Pruner {
         let own = Vec::from_iter(
             shelf.iter().filter(|listed| listed.manifest.is_some() && !listed.is_held).filter(is_own),
         );
-        let kept_if = |is_good: fn(&Listed) -> bool| {
-            let dated =
-                |listed: &&Listed| Dated { unix_ms: view(listed).created_unix_ms, is_good: is_good(listed) };
-            retention::kept(&self.rules, &Vec::from_iter(own.iter().map(dated)))
-        };
-        // The damage may be a passing read error, so a damaged backup keeps its place too.
-        let kept = kept_if(|listed| listed.damage.is_none())?.into_iter().zip(kept_if(|_| true)?);
-        Ok(own
-            .iter()
-            .zip(kept)
-            .filter(|(_, (as_found, if_intact))| !as_found && !if_intact)
-            .map(|(listed, _)| &listed.name)
-            .collect())
+        dropped(&own, |dated| retention::kept(&self.rules, dated))
     }
 
     /// A schedule knows nothing of those of another cluster.
@@ -81,9 +89,18 @@ pub(crate) fn expired(
         Some(_) => own.contains(&listed.name),
         None => pruner.may_judge(listed) && verdicts.iter().all(|dropped| dropped.contains(&listed.name)),
     };
+    Ok(deletable(shelf, goes, is_read))
+}
+
+/// The backups that go, newest first, except those that are being read and those that a remaining one needs.
+pub(crate) fn deletable(
+    shelf: &[Listed],
+    goes: impl Fn(&Listed) -> bool,
+    is_read: impl Fn(&String) -> bool,
+) -> Vec<String> {
     let stays = shelf.iter().filter(|listed| !goes(listed) || is_read(&listed.name));
     let needed = BTreeSet::from_iter(stays.flat_map(|listed| chain(shelf, &listed.name)));
-    Ok(shelf.iter().rev().map(|listed| listed.name.clone()).filter(|name| !needed.contains(name)).collect())
+    shelf.iter().rev().map(|listed| listed.name.clone()).filter(|name| !needed.contains(name)).collect()
 }
 
 #[cfg(test)]

@@ -251,13 +251,25 @@ pub fn prune(
     mut shelf: Vec<Listed>,
     pruner: &Pruner,
 ) -> Result<Vec<String>> {
+    let Some(vm) = shelf.first().map(|listed| listed.shelf.vm) else { return Ok(Vec::new()) };
+    let covering = Pruner::covering(&*task.node().fresh_db()?, vm, directory);
+    let names = delete(task, &mut shelf, |shelf, is_read| expired(shelf, pruner, &covering, is_read))?;
+    record_listing(task, directory, &shelf, None).map(|()| names)
+}
+
+/// Deletes the first backups of one VM that `select` names, and returns those names. It is told which are being read.
+pub(crate) fn delete(
+    task: &Running,
+    shelf: &mut Vec<Listed>,
+    select: impl FnOnce(&[Listed], &dyn Fn(&String) -> bool) -> Result<Vec<String>>,
+) -> Result<Vec<String>> {
     let Some(own) = shelf.first().map(|listed| listed.shelf.clone()) else { return Ok(Vec::new()) };
     let db = task.node().fresh_db()?;
     let is_read = |name: &String| {
         let removal = claims(&own, std::slice::from_ref(name), Access::Remove);
         task.node().check_unclaimed(&db, |held| removal[0].excludes(held)).is_err()
     };
-    let mut names = expired(&shelf, pruner, &Pruner::covering(&db, own.vm, directory), is_read)?;
+    let mut names = select(shelf, &is_read)?;
     names.truncate(DELETED_MAX);
     if !names.is_empty() {
         let job = BackupJob::Delete { shelf: own.clone(), names: names.clone() };
@@ -267,7 +279,7 @@ pub fn prune(
         deleted.and(task.amend(|stage| stage.claims.retain(|claim| !removals.contains(claim))))?;
     }
     shelf.retain(|listed| !names.contains(&listed.name));
-    record_listing(task, directory, &shelf, None).map(|()| names)
+    Ok(names)
 }
 
 /// Returns false if it was so already.

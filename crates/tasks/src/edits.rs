@@ -189,6 +189,7 @@ pub fn removal(db: &ClusterDb, machine: &db::Resource) -> Result<Vec<Command>> {
         }
         None => problem,
     })?;
+    commands.extend(crate::removed::recording(db, machine));
     Ok(commands)
 }
 

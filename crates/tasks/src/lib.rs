@@ -26,6 +26,7 @@ pub mod programs;
 pub mod protection;
 pub mod proxmox;
 pub mod pursuit;
+pub mod removed;
 pub mod retention;
 pub mod runner;
 mod running;

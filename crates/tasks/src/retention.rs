@@ -50,31 +50,33 @@ pub fn last_at(at: Time, zone: &TimeZone, now_unix_ms: u64) -> u64 {
     times.find(|time| *time <= now_unix_ms).unwrap_or(0)
 }
 
-/// For each of `copies`, which are oldest first, whether it is kept.
+/// The numbers of the hour, day, week, month and year of a time.
+pub(crate) fn periods_of(unix_ms: u64, zone: &TimeZone) -> [i64; 5] {
+    let time = zoned(unix_ms, zone);
+    let local_s = time.timestamp().as_second() + i64::from(time.offset().seconds());
+    let (day, year) = (local_s.div_euclid(86_400), i64::from(time.year()));
+    // 1970 began on a Thursday.
+    [local_s.div_euclid(3600), day, (day + 3).div_euclid(7), year * 12 + i64::from(time.month()), year]
+}
+
+/// For each of `copies`, which are oldest first, whether it is kept. The newest always is.
 pub fn kept(rules: &Retention, copies: &[Dated]) -> Result<Vec<bool>> {
+    kept_exactly(&Retention { keep: rules.keep.max(1), ..rules.clone() }, copies)
+}
+
+/// As [`kept`], but counts of zero keep nothing.
+pub(crate) fn kept_exactly(rules: &Retention, copies: &[Dated]) -> Result<Vec<bool>> {
     let zone = time_zone(rules.time_zone.as_deref())?;
     let (mut kept, mut good, mut bad) = (vec![false; copies.len()], 0, 0);
     let mut periods = rules.periods().map(|(_, count)| (count as usize, std::collections::BTreeSet::new()));
     for (copy, is_kept) in copies.iter().zip(&mut kept).rev() {
-        *is_kept = good < rules.keep.max(1) && (copy.is_good || bad < rules.keep.max(1));
+        *is_kept = good < rules.keep && (copy.is_good || bad < rules.keep);
         if !copy.is_good {
             bad += 1;
             continue;
         }
         good += 1;
-        let time = zoned(copy.unix_ms, &zone);
-        let local_s = time.timestamp().as_second() + i64::from(time.offset().seconds());
-        let day = local_s.div_euclid(86_400);
-        let year = i64::from(time.year());
-        // 1970 began on a Thursday.
-        let own = [
-            local_s.div_euclid(3600),
-            day,
-            (day + 3).div_euclid(7),
-            year * 12 + i64::from(time.month()),
-            year,
-        ];
-        for ((count, seen), period) in periods.iter_mut().zip(own) {
+        for ((count, seen), period) in periods.iter_mut().zip(periods_of(copy.unix_ms, &zone)) {
             *is_kept |= seen.len() < *count && seen.insert(period);
         }
     }

@@ -1,9 +1,11 @@
 //! What takes the space of a volume: the blocks of each VM, shared blocks, and snapshots.
 
-use crate::snapshots::store::{Filter, Store, unexpected};
+use crate::removed::Owners;
+use crate::snapshots::sets::Inventory;
+use crate::snapshots::store::{Store, unexpected};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Backend, Result, names, paths};
-use csv_api_client::model::{Problem, VmSpace, VolumeSpace};
+use csv_api_client::model::{Problem, VmSpace, VmStanding, VolumeSpace};
 use csv_cluster::db::{ClusterDb, Volume};
 use csv_file_helper::files::{Operation, VmFilesJob};
 use csv_types::admin::{self, Answer};
@@ -17,15 +19,26 @@ const RANGES_MAX: usize = 1 << 22;
 
 /// The shared blocks that have been seen.
 #[derive(Default)]
-struct Shared(RangeSet<u64>);
+pub(crate) struct Shared {
+    ranges: RangeSet<u64>,
+    pub(crate) bytes: u64,
+}
 
 impl Shared {
-    fn bytes(&self) -> u64 {
-        self.0.iter().map(|range| range.end - range.start).sum()
+    fn add(&mut self, range: std::ops::Range<u64>) {
+        self.bytes += self.ranges.gaps(&range).map(|gap| gap.end - gap.start).sum::<u64>();
+        self.ranges.insert(range);
+    }
+
+    /// The space of these paths that has not been seen yet.
+    pub(crate) fn more(&mut self, store: Store<'_>, paths: &[String]) -> Result<u64> {
+        let before = self.bytes;
+        Ok(self.measure(store, paths)?.iter().map(|blocks| blocks.own_bytes).sum::<u64>() + self.bytes
+            - before)
     }
 
     /// The blocks of each path.
-    fn measure(&mut self, store: Store<'_>, paths: &[String]) -> Result<Vec<Blocks>> {
+    pub(crate) fn measure(&mut self, store: Store<'_>, paths: &[String]) -> Result<Vec<Blocks>> {
         let mut all = vec![Blocks::default(); paths.len()];
         for (paths, sums) in paths.chunks(PATHS_PER_REQUEST).zip(all.chunks_mut(PATHS_PER_REQUEST)) {
             let mut position = Some(SpaceCursor::default());
@@ -39,8 +52,8 @@ impl Shared {
                     sum.own_bytes += more.own_bytes;
                     sum.shared_bytes += more.shared_bytes;
                 }
-                self.0.extend(shared.into_iter().map(|(start, end)| start..end));
-                if self.0.len() > RANGES_MAX {
+                shared.into_iter().for_each(|(start, end)| self.add(start..end));
+                if self.ranges.len() > RANGES_MAX {
                     let detail = format!(
                         "{} has more than {RANGES_MAX} shared ranges, too many to add up",
                         store.volume
@@ -68,6 +81,20 @@ fn users(node: &dyn Backend, db: &ClusterDb, volume: &str) -> Result<BTreeMap<St
     Ok(files.into_iter().filter_map(here).collect())
 }
 
+/// The directories of snapshots, by their VM. A block that the snapshots of several have counts for the first.
+type ByOwner = BTreeMap<Option<(VmStanding, String)>, Vec<String>>;
+
+fn snapshots_by_owner(node: &dyn Backend, db: &ClusterDb, volume: &str) -> Result<ByOwner> {
+    let (inventory, owners) = (Inventory::read(node, db, Some(volume), "", false), Owners::new(db));
+    inventory.check_listed(&[volume.to_owned()])?;
+    let mut all = ByOwner::new();
+    for label in inventory.parts.iter().map(|part| part.label()) {
+        let owner = owners.of(label).map(|(name, standing)| (standing, name));
+        all.entry(owner).or_default().push(format!("{DIRECTORY}/{}", label.name));
+    }
+    Ok(all)
+}
+
 /// Reads every extent of the VMs and snapshots, so the figures are not of one instant.
 pub fn of_volume(node: &dyn Backend, db: &ClusterDb, volume: &Volume) -> Result<VolumeSpace> {
     let store = Store { node, volume: &volume.name };
@@ -80,7 +107,7 @@ pub fn of_volume(node: &dyn Backend, db: &ClusterDb, volume: &Volume) -> Result<
         Problem::conflict(format!("{} has no coordinator; see `csvctl volume list`", volume.directory()))
     })?;
     let (users, mut shared, mut vms) =
-        (users(node, db, &volume.name)?, Shared::default(), BTreeMap::<&String, VmSpace>::new());
+        (users(node, db, &volume.name)?, Shared::default(), BTreeMap::<(VmStanding, String), VmSpace>::new());
     let mut common_bytes = 0;
     for (names, blocks) in users.values().zip(shared.measure(store, &Vec::from_iter(users.keys().cloned()))?)
     {
@@ -88,22 +115,24 @@ pub fn of_volume(node: &dyn Backend, db: &ClusterDb, volume: &Volume) -> Result<
         let common = if names.len() > 1 { blocks.own_bytes } else { 0 };
         common_bytes += common;
         for name in names {
-            let own = vms.entry(name).or_insert_with(|| VmSpace { vm: name.clone(), ..VmSpace::default() });
+            let own = vms.entry((VmStanding::Present, name.clone())).or_default();
             own.own_bytes += blocks.own_bytes - common;
             own.shared_bytes += blocks.shared_bytes + common;
         }
     }
-    let (of_vms, (snapshots, _)) = (shared.bytes(), store.list(Filter::default(), true)?.unwrap_or_default());
-    let mut snapshot_bytes = 0;
+    let of_vms = shared.bytes;
+    let mut by_owner = snapshots_by_owner(node, db, &volume.name)?;
     // The shared blocks of other snapshots may belong to present files, which are not measured.
-    for (is_of_vm, seen) in [(true, &mut shared), (false, &mut Shared::default())] {
-        let selected = snapshots.iter().filter(|snapshot| snapshot.label.vm.is_some() == is_of_vm);
-        let paths = Vec::from_iter(selected.map(|snapshot| format!("{DIRECTORY}/{}", snapshot.label.name)));
-        snapshot_bytes += seen.measure(store, &paths)?.iter().map(|blocks| blocks.own_bytes).sum::<u64>();
+    let others = Shared::default().measure(store, &by_owner.remove(&None).unwrap_or_default())?;
+    let mut snapshot_bytes = others.iter().map(|blocks| blocks.own_bytes).sum::<u64>();
+    for (owner, paths) in by_owner.into_iter().filter_map(|(owner, paths)| Some((owner?, paths))) {
+        let own = vms.entry(owner).or_default();
+        own.snapshot_bytes = shared.more(store, &paths)?;
+        snapshot_bytes += own.snapshot_bytes;
     }
-    snapshot_bytes += shared.bytes() - of_vms;
-    let mut vms = Vec::from_iter(vms.into_values());
-    vms.sort_by_key(|vm| std::cmp::Reverse((vm.own_bytes, vm.shared_bytes)));
+    let mut vms =
+        Vec::from_iter(vms.into_iter().map(|((standing, vm), own)| VmSpace { vm, standing, ..own }));
+    vms.sort_by_key(|vm| std::cmp::Reverse((vm.own_bytes + vm.snapshot_bytes, vm.shared_bytes)));
     let (own_bytes, shared_bytes) = (vms.iter().map(|vm| vm.own_bytes).sum::<u64>(), of_vms + common_bytes);
     let known = own_bytes + shared_bytes + snapshot_bytes;
     let used_bytes = space.size_bytes.saturating_sub(space.free_bytes).max(known);

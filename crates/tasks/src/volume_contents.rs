@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// With the volume's ID.
 const KEY: &str = "volume-contents.";
 /// Exists from the first snapshot of a VM on.
-const VM_SNAPSHOTS_KEY: &str = "vm-snapshots";
+pub(crate) const VM_SNAPSHOTS_KEY: &str = "vm-snapshots";
 /// A volume is often taken offline because it hangs.
 const LIST_LIMIT_S: u32 = 5;
 

@@ -532,6 +532,13 @@ VMS = [
         {"ssh_keys": "not a key"},
     ),
     Row("DELETE /v1/vms/{name}", "/v1/vms/c?disks=true", bad="/v1/vms/c?disks=perhaps"),
+    Row(
+        "POST /v1/vms/{name}/purge",
+        "/v1/vms/d/purge",
+        {},
+        bad="/v1/vms/a/purge",
+        first=["vm clone a d", "vm snapshot d last", "vm remove d --disks"],
+    ),
     Row("POST /v1/vms/{name}/import", "/v1/vms/a/import", bad={}, elsewhere="libvirt.rs runs libvirtd"),
     Row("POST /v1/vms/{name}/export", "/v1/vms/a/export", bad={}, elsewhere="libvirt.rs runs libvirtd"),
 ]
@@ -560,6 +567,12 @@ SITES = [
         elsewhere=SECOND_SITE,
     ),
     Row("POST /v1/site-failovers", "/v1/site-failovers", bad={"volume": "missing"}, elsewhere=SECOND_SITE),
+    Row(
+        "POST /v1/replica-removals",
+        "/v1/replica-removals",
+        bad={"cluster": "no ID", "vms": {}},
+        elsewhere=SECOND_SITE,
+    ),
     Row("DELETE /v1/site-tests", "/v1/site-tests"),
     Row("POST /v1/site-failbacks", "/v1/site-failbacks", bad={"to": "-oX"}, elsewhere=SECOND_SITE),
     Row("POST /v1/site-returns", "/v1/site-returns", bad={"from": "b", "vms": 1}, elsewhere=SECOND_SITE),

@@ -1,8 +1,9 @@
-//! Backups of VMs, the verification of copies, and the failover to another site.
+//! Backups of VMs, the verification of copies, those of removed VMs, and the failover to another site.
 
 use super::{SnapshotOrigin, typed};
 use csv_types::snapshot::Owner;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use utoipa::{IntoParams, ToSchema};
 
 /// Which copies of a series to keep. One copy can count for several rules.
@@ -217,4 +218,64 @@ pub struct Protection {
     pub replica_unix_ms: Option<u64>,
     pub backup_unix_ms: Option<u64>,
     pub backup_directory: Option<String>,
+}
+
+/// A removed VM that still has copies.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct RemovedVm {
+    /// Its last name. Other VMs may have it too.
+    pub name: String,
+    pub id: String,
+    pub snapshots: u64,
+    /// On the volumes of this cluster.
+    pub replicas: u64,
+    pub backups: u64,
+    /// The size of the files of its backups.
+    pub backup_bytes: u64,
+    /// The other sites that have replicas of it.
+    pub sites: Vec<String>,
+    /// Why it may have more copies: a volume or a directory cannot be read.
+    pub unknown: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct VmPurge {
+    /// Succeed although a volume, a backup directory or a site cannot be reached. The copies there stay.
+    #[serde(deserialize_with = "typed::switch")]
+    pub force: Option<bool>,
+}
+
+/// What a purge has deleted.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Purged {
+    pub snapshots: u64,
+    pub replicas: u64,
+    pub backups: u64,
+}
+
+/// What one schedule still keeps of a removed VM. Here a count of zero keeps nothing.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ScheduleRetention {
+    #[schema(value_type = Object)]
+    pub owner: Owner,
+    pub retention: Retention,
+}
+
+/// Asks a site to delete replicas of VMs that the sending cluster has removed.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ReplicaRemoval {
+    /// The ID of the sender. Only its replicas are deleted.
+    pub cluster: String,
+    /// By the VM's ID: the schedules whose replicas expire, or null to delete all replicas.
+    pub vms: BTreeMap<String, Option<Vec<ScheduleRetention>>>,
+}
+
+/// What has become of the replicas of one VM.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ReplicasLeft {
+    pub deleted: u64,
+    pub remaining: u64,
+    /// The schedules of the remaining ones.
+    pub schedules: BTreeSet<String>,
 }

@@ -148,9 +148,26 @@ pub struct Ranking {
     pub silent_nodes: Vec<String>,
 }
 
+/// What has become of the VM of a copy.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum VmStanding {
+    #[default]
+    Present,
+    /// It belongs to another cluster, which replicates it here.
+    Elsewhere,
+    Removed,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct VmSpace {
     pub vm: String,
+    /// A removed VM may have the name of a present one.
+    #[serde(default)]
+    pub standing: VmStanding,
+    /// In blocks that only snapshots and replicas have. A block in those of several VMs counts for one of them.
+    #[serde(default)]
+    pub snapshot_bytes: u64,
     /// In blocks that only this VM's present files have.
     pub own_bytes: u64,
     /// In blocks that snapshots, templates or other VMs have too.
@@ -171,6 +188,6 @@ pub struct VolumeSpace {
     pub snapshot_bytes: u64,
     /// Other files, and the file system's metadata and reserves.
     pub other_bytes: u64,
-    /// Most `own_bytes` first.
+    /// Most `own_bytes` and `snapshot_bytes` first.
     pub vms: Vec<VmSpace>,
 }

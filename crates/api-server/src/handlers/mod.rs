@@ -25,6 +25,7 @@ pub(crate) mod new_volume;
 pub(crate) mod nodes;
 pub(crate) mod quorum;
 pub(crate) mod rehearsals;
+pub(crate) mod removed;
 pub(crate) mod renames;
 pub(crate) mod replicas;
 pub(crate) mod resources;

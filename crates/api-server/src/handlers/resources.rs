@@ -166,7 +166,10 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
                 change: ResourceChange { checkpoints: Some(passwords), ..Default::default() },
             }
         });
-    let commands = [Command::ResourceRemove { name: removed.name.clone() }].into_iter().chain(handover);
+    let commands = [Command::ResourceRemove { name: removed.name.clone() }]
+        .into_iter()
+        .chain(handover)
+        .chain(csv_tasks::removed::recording(&db, removed));
     Ok(call.node().order_all(&db, commands.collect())?.into())
 }
 

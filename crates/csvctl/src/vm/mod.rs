@@ -5,6 +5,7 @@ mod add;
 pub(crate) mod batch;
 pub(crate) mod devices;
 mod power;
+pub(crate) mod removed;
 mod show;
 mod templates;
 
@@ -55,10 +56,15 @@ pub(crate) enum VmCommand {
         /// Name of the virtual machine.
         #[arg(value_name = "VM")]
         name: String,
-        /// Also delete its writable disks, firmware and TPM state, saved state and definition. Its snapshots are kept.
+        /// Also delete its writable disks, firmware and TPM state, saved state and definition. Its snapshots, replicas
+        /// and backups stay until their schedules expire them, or until `vm purge`.
         #[arg(long)]
         disks: bool,
     },
+    /// List the removed virtual machines that still have snapshots, replicas or backups.
+    Removed,
+    /// Delete all snapshots, replicas and backups of a removed virtual machine, also at other sites.
+    Purge(removed::PurgeArgs),
     /// Rename a stopped virtual machine. It keeps its snapshots, schedules, files, UUID and MAC addresses.
     Rename {
         /// Name of the virtual machine.
@@ -178,6 +184,8 @@ pub(crate) fn run(command: VmCommand, api: &Api) -> anyhow::Result<()> {
         VmCommand::Export { name } => export(api, name),
         VmCommand::Remove { name, disks: false } => power::remove(api, &name),
         VmCommand::Remove { name, disks: true } => power::remove_with_disks(api, &name),
+        VmCommand::Removed => removed::list(api),
+        VmCommand::Purge(args) => removed::purge(api, args),
         VmCommand::Rename { name, new_name } => {
             api.order("POST", &path("vms", &name, "/rename"), &VmRename { to: new_name.clone() })?;
             api.show(&json!({ "name": new_name }), || {

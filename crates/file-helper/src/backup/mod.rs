@@ -39,6 +39,10 @@ pub enum BackupJob {
     Hold { shelf: Shelf, name: String, is_held: bool },
     /// `Vec<Listed>`, each VM's oldest first.
     List { directory: PathBuf, vm: Option<Uuid> },
+    /// As `List`, without the backups of these VMs.
+    ListOthers { directory: PathBuf, except: std::collections::BTreeSet<Uuid> },
+    /// `()`. Removes the directory of a VM if it is empty, or with `and_unfinished` has only what interrupted backups have left.
+    RemoveShelf { directory: PathBuf, vm: Uuid, and_unfinished: bool },
     /// `()`. Removes what interrupted backups have left, and announces a new one.
     Begin { shelf: Shelf, name: String },
     /// [`SavedFile`]: `file` with its sizes, attributes and checksum. With a parent, only `changes` are read.
@@ -66,6 +70,12 @@ pub(crate) fn run(mount_dir: &Path, job: BackupJob) -> Result<Value, Problem> {
             }
             BackupJob::Hold { shelf, name, is_held } => json!(shelf.hold(&name, is_held)?),
             BackupJob::List { directory, vm } => json!(target::list(&directory, vm)?),
+            BackupJob::ListOthers { directory, except } => {
+                json!(target::list_if(&directory, |vm| !except.contains(&vm))?)
+            }
+            BackupJob::RemoveShelf { directory, vm, and_unfinished } => {
+                json!(target::remove_shelf(&directory, vm, and_unfinished)?)
+            }
             BackupJob::Begin { shelf, name } => json!(shelf.begin(&name)?),
             BackupJob::Save { shelf, source, file, parent } => {
                 json!(image::save(&shelf, &source, file, parent, &report)?)

@@ -91,12 +91,25 @@ impl Shelf {
         Ok(self.entries()?.into_iter().filter_map(name).collect())
     }
 
-    pub(super) fn begin(&self, name: &str) -> Result<()> {
+    fn delete_unfinished(&self) -> Result<()> {
         let held = self.names(HELD)?;
         self.names(UNFINISHED)?
             .iter()
             .filter(|name| !held.contains(name))
-            .try_for_each(|name| self.delete(name))?;
+            .try_for_each(|name| self.delete(name))
+    }
+
+    /// Removes the directory, unless something else is in it.
+    pub(super) fn remove(&self, and_unfinished: bool) -> Result<()> {
+        and_unfinished.then(|| self.delete_unfinished()).transpose()?;
+        match fs::remove_dir(&self.directory) {
+            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
+            other => absent_too(other).with_context(|| format!("cannot remove {}", self.directory.display())),
+        }
+    }
+
+    pub(super) fn begin(&self, name: &str) -> Result<()> {
+        self.delete_unfinished()?;
         let path = self.path(name, UNFINISHED);
         File::create_new(&path)
             .and_then(|_| self.sync())

@@ -109,15 +109,26 @@ pub(super) fn open(directory: &Path, may_create: bool, (vm, name): (Uuid, String
     Ok((id, Shelf { directory: path, vm }))
 }
 
-/// Needs no marker, so that a VM's directory can be restored on its own.
+pub(super) fn remove_shelf(directory: &Path, vm: Uuid, and_unfinished: bool) -> Result<()> {
+    shelves(directory)?
+        .iter()
+        .filter(|shelf| shelf.vm == vm)
+        .try_for_each(|shelf| shelf.remove(and_unfinished))
+}
+
 pub(super) fn list(directory: &Path, vm: Option<Uuid>) -> Result<Vec<Listed>> {
+    list_if(directory, |own| vm.is_none_or(|vm| vm == own))
+}
+
+/// Needs no marker, so that a VM's directory can be restored on its own.
+pub(super) fn list_if(directory: &Path, is_wanted: impl Fn(Uuid) -> bool) -> Result<Vec<Listed>> {
     let all = shelves(directory)?;
     ensure!(
         !all.is_empty() || directory.join(MARKER).exists(),
         "{} holds no backups; check that it is mounted on this node, and that it is the directory above those of the VMs",
         directory.display()
     );
-    let wanted = all.iter().filter(|shelf| vm.is_none_or(|vm| vm == shelf.vm));
+    let wanted = all.iter().filter(|shelf| is_wanted(shelf.vm));
     Ok(wanted.map(Shelf::list).collect::<Result<Vec<_>>>()?.into_iter().flatten().collect())
 }
 

@@ -20,7 +20,7 @@ pub fn watches(db: &ClusterDb) -> impl Iterator<Item = Watch> {
 }
 
 /// The host to which a schedule replicates VMs.
-pub(super) fn second_site(plan: &Plan) -> Option<String> {
+pub(crate) fn second_site(plan: &Plan) -> Option<String> {
     let spec = &plan.definition.spec;
     let to = spec.replicate_to.as_ref().filter(|_| spec.vm.is_some() || spec.has_members())?;
     to.parse::<Destination>().ok()?.host

@@ -7,7 +7,7 @@ use crate::{Backend, Result, names, paths, retention};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, Retention, Schedule, ScheduleSpec};
 use csv_cluster::db::{Claim, ClusterDb, Command, Resource};
-use csv_types::snapshot::Owner;
+use csv_types::snapshot::{Label, Owner};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -452,12 +452,16 @@ impl Plan {
             .then(|| spec.verify_mibps.unwrap_or(VERIFY_MIBPS))
     }
 
+    /// True for its snapshots of any VM, and for their replicas.
+    pub(crate) fn has_made(&self, label: &Label) -> bool {
+        label.schedule.as_ref() == Some(&self.name)
+            && label.owner.as_ref().map_or(self.definition.id.is_none(), |owner| owner.is(&self.owner))
+    }
+
     pub fn owns(&self, part: &Part) -> bool {
         let label = part.label();
-        let is_owner =
-            label.owner.as_ref().map_or(self.definition.id.is_none(), |owner| owner.is(&self.owner));
         let is_of_source = label.vm.as_ref().map(|vm| vm.id) == self.definition.vm_id.map(Some);
-        !label.is_received && label.schedule.as_ref() == Some(&self.name) && is_owner && is_of_source
+        !label.is_received && self.has_made(label) && is_of_source
     }
 
     /// The snapshot that was taken last, whatever the clock has done since.

@@ -8,6 +8,7 @@ use crate::kinds::back_up_vm::BackUpVm;
 use crate::kinds::prune_snapshots::PruneSnapshots;
 use crate::kinds::replicate::Replicate;
 use crate::kinds::take_snapshot::TakeSnapshot;
+use crate::removed::expiry;
 use crate::runner::{self, Requester};
 use crate::sites::custody;
 use crate::{Backend, Result};
@@ -22,6 +23,7 @@ const POLL: Duration = Duration::from_secs(2);
 const QUEUE_POLL: Duration = Duration::from_millis(10);
 /// The pause before the same work is attempted again.
 const RETRY: Duration = Duration::from_secs(30);
+const EXPIRY_PAUSE: Duration = Duration::from_secs(5);
 /// The rest of a node's tasks is left to users.
 const TASKS_MAX: usize = 96;
 
@@ -31,11 +33,14 @@ struct Scheduler<'a> {
     attempts: BTreeMap<(String, Work), (u64, Instant)>,
     /// When each pruning was last begun, by its title.
     prunings: BTreeMap<String, Instant>,
+    /// When the copies of removed VMs may be examined again.
+    expiry_at: Instant,
 }
 
 /// `full_volumes` returns the names and sizes of the volumes that are short of space, and have snapshots.
 pub fn run(node: &Arc<dyn Backend>, full_volumes: impl Fn() -> Vec<(String, u64)>) -> ! {
-    let mut scheduler = Scheduler { node, attempts: BTreeMap::new(), prunings: BTreeMap::new() };
+    let mut scheduler =
+        Scheduler { node, attempts: BTreeMap::new(), prunings: BTreeMap::new(), expiry_at: Instant::now() };
     let (mut has_queue, mut pruned_at) = (false, Instant::now());
     loop {
         let (began, tasks) = (Instant::now(), scheduler.tasks());
@@ -147,6 +152,18 @@ impl Scheduler<'_> {
                 self.prunings.insert(title, Instant::now());
                 let _retried = runner::begin(self.node, &requester("csvd".to_owned()), &pruning);
             }
+        }
+        if self.tasks() < TASKS_MAX && self.expiry_at <= Instant::now() {
+            self.begin_expiry()?;
+        }
+        Ok(())
+    }
+
+    /// One that has failed is still due, so each waits a little.
+    fn begin_expiry(&mut self) -> Result<()> {
+        if expiry::is_due(&*self.node.db()?, self.node.view()?.now_unix_ms) {
+            self.expiry_at = Instant::now() + EXPIRY_PAUSE;
+            runner::spawn(self.node, &requester("csvd".to_owned()), expiry::job(), expiry::run)?;
         }
         Ok(())
     }

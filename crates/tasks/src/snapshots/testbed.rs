@@ -5,7 +5,7 @@ use super::schedule::{Plan, keys};
 use super::sets::tests::part;
 use crate::kinds::Kind;
 use crate::{Backend, Result, runner, tasks};
-use csv_api_client::model::{ClusterStatus, Problem, TaskState};
+use csv_api_client::model::{Change, ClusterStatus, Problem, TaskState};
 use csv_cluster::db::ClusterDb;
 use csv_cluster::groups::manager::GroupView;
 use csv_node_tools::request::ClusterRequest;
@@ -66,10 +66,19 @@ impl Leader {
 
     /// Runs a task to its end.
     pub(crate) fn run(self: &Arc<Self>, kind: &impl Kind) -> Result<()> {
-        let id = runner::begin(&(self.clone() as Arc<dyn Backend>), &crate::testbed::root(), kind)?
-            .task
-            .unwrap()
-            .id;
+        self.outcome(runner::begin(&(self.clone() as Arc<dyn Backend>), &crate::testbed::root(), kind)?)
+    }
+
+    pub(crate) fn run_job(
+        self: &Arc<Self>,
+        job: runner::Job,
+        work: impl FnOnce(&crate::Running) -> Result<()> + Send + 'static,
+    ) -> Result<()> {
+        self.outcome(runner::spawn(&(self.clone() as Arc<dyn Backend>), &crate::testbed::root(), job, work)?)
+    }
+
+    fn outcome(self: &Arc<Self>, change: Change) -> Result<()> {
+        let id = change.task.unwrap().id;
         let mut states = std::iter::repeat_with(|| tasks::get(&**self, &id).unwrap())
             .inspect(|_| std::thread::yield_now());
         states.find(|task| task.state != TaskState::Running).unwrap().problem.map_or(Ok(()), Err)
