@@ -22,6 +22,7 @@ pub mod files;
 
 pub mod fit;
 mod guest_stats;
+mod hang;
 pub mod images;
 pub mod libvirt;
 mod lost_writes;

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GuestStatus {
-    /// The run state as QEMU or libvirt names it, or `off` or `ended`.
+    /// The run state as QEMU or libvirt names it, or `off`, `ended` or `hung`.
     pub status: String,
-    /// Why the guest is paused or has ended.
+    /// Why the guest is paused, hangs or has ended.
     pub why: Option<String>,
     pub phase: Option<Phase>,
     /// Of QEMU.
@@ -26,6 +26,9 @@ pub struct GuestStatus {
     /// Its file systems are frozen, or it has not confirmed their thaw.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_frozen: bool,
+    /// It hangs, and was paused before that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub was_paused: bool,
     /// The name of a libvirt guest in libvirt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub domain: Option<String>,
@@ -78,6 +81,11 @@ impl GuestStatus {
         GuestStatus { status: status.to_owned(), ..GuestStatus::default() }
     }
 
+    /// This status of a guest whose QEMU hangs.
+    pub(crate) fn hung(self, why: String) -> GuestStatus {
+        GuestStatus { was_paused: self.is_paused(), status: "hung".to_owned(), why: Some(why), ..self }
+    }
+
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.status == "running"
@@ -85,7 +93,7 @@ impl GuestStatus {
 
     #[must_use]
     pub fn is_paused(&self) -> bool {
-        self.status == "paused"
+        self.status == "paused" || self.was_paused
     }
 
     #[must_use]

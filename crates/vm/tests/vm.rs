@@ -160,8 +160,21 @@ fn a_saved_machine_goes_on_where_it_was() {
     let beside = json!({ "vm": name, "hardware": hardware }).to_string();
     std::fs::write(lab.path("disk.img.vmstate.json"), beside).unwrap();
     vm.online().unwrap();
-    n2.event_with("was renamed to");
-    assert!(lab.path("disk.img.vmstate.bad").exists() && !state.exists());
+    n2.event_with("cannot be used");
+    for left in ["", ".bad", ".json"] {
+        assert!(!lab.path(&format!("disk.img.vmstate{left}")).exists(), "{left}");
+    }
+
+    // A QEMU that a signal has stopped hangs until a verb needs its guest.
+    let pid = verb(&mut *vm, "status", &none())["pid"].to_string();
+    for continues in ["resume", "reset"] {
+        assert!(std::process::Command::new("kill").args(["-STOP", &pid]).status().unwrap().success());
+        assert!((0..1000).any(|_| status(&mut *vm) == "hung"));
+        assert_eq!(vm.is_alive(), Ok(()));
+        assert!(vm.control("stats", &none()).unwrap_err().to_string().contains("stopped by a signal"));
+        verb(&mut *vm, continues, &none());
+        assert_eq!(status(&mut *vm), "running");
+    }
     verb(&mut *vm, "kill", &none());
     vm.offline().unwrap();
 }

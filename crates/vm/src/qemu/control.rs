@@ -1,7 +1,7 @@
 //! Verbs of a virtual machine.
 
 use super::config::OfflineAction;
-use super::machine::Machine;
+use super::machine::{Machine, Polled};
 use super::running::{Phase, QUICK};
 use crate::reply::{self, Freezing, GuestHardware, GuestStatus};
 use crate::{agent, devices, disk_move};
@@ -186,7 +186,7 @@ impl Machine {
         self.running()?.ask_within(command, given, QMP_LIMIT)
     }
 
-    fn tell_status(&self) -> Result<GuestStatus, Failure> {
+    fn tell_status(&mut self) -> Result<GuestStatus, Failure> {
         // Starting consumes the saved state. The status of a running guest must not wait for a volume, since a `Terminate` would
         // wait behind it.
         let saved = self.running.is_none() && self.find_state().is_some();
@@ -204,14 +204,25 @@ impl Machine {
             Phase::Off => reply::Phase::Off,
         };
         let is_held = self.stall.is_holding();
-        let status = GuestStatus::of(&if is_held { "paused".to_owned() } else { running.status()? });
+        let polled = (!is_held && phase == reply::Phase::Running).then(|| self.poll()).transpose()?;
+        let running = self.running()?;
+        let status = match polled {
+            Some(Polled::Status(status)) => GuestStatus::of(&status),
+            Some(Polled::Hung(why)) => {
+                let was_paused =
+                    running.watch.is_paused(|| Err(())) == Ok(true) && !running.watch.is_io_stopped();
+                GuestStatus::of(if was_paused { "paused" } else { "running" }).hung(why)
+            }
+            None if is_held => GuestStatus::of("paused"),
+            Some(Polled::WaitsForStorage) | None => GuestStatus::of(&running.status()?),
+        };
         let why = running.watch.is_io_stopped().then(|| running.watch.io_stopped());
         Ok(GuestStatus {
             phase: Some(phase),
             pid: Some(running.process.pid()),
             hardware: Some(GuestHardware::of(&running.hardware)?),
             properties: Some(super::pending::public(&self.config.properties)),
-            why: why.or(is_held.then(|| crate::stall::REASON.to_owned())),
+            why: status.why.clone().or(why).or(is_held.then(|| crate::stall::REASON.to_owned())),
             last_failure: self.last_failure.clone(),
             is_frozen: self.agent.may_be_frozen(),
             saved_state: saved,

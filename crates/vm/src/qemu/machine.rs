@@ -16,6 +16,7 @@ use super::stable;
 use super::watch::Watch;
 use crate::agent::GuestAgent;
 use crate::disk_move::{self, Job};
+use crate::hang::{self, Hang};
 use crate::lost_writes;
 use crate::pause::Pause;
 use crate::stall::StallGuard;
@@ -23,6 +24,7 @@ use csv_resource_api::api::{Context, EventLevel, Failure, Resource, Spec};
 use csv_resource_api::keep;
 use csv_resource_api::mounts::Volumes;
 use csv_resource_api::run::Bounded;
+use csv_sys::proc::Identity;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -69,6 +71,15 @@ pub(crate) struct Saved {
     is_target_attached: bool,
 }
 
+/// The outcome of asking QEMU for the state of its guest.
+#[derive(Debug)]
+pub(super) enum Polled {
+    Status(String),
+    /// With the reason.
+    Hung(String),
+    WaitsForStorage,
+}
+
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Machine {
@@ -98,6 +109,7 @@ pub(crate) struct Machine {
 
     pub(crate) hanging: Bounded,
     pause: Pause,
+    hang: Hang,
     pub(super) stall: StallGuard,
 }
 
@@ -106,6 +118,7 @@ impl Machine {
         Ok(Machine {
             place: Place::of(context.node(), &spec.name)?,
             stall: StallGuard::open(&context, &spec.name),
+            hang: Hang::new(&context),
             agent: GuestAgent::open(&context.node().run_dir, &spec.name),
             context,
             name: spec.name,
@@ -426,6 +439,7 @@ impl Machine {
         self.agent.forget();
         self.pause = Pause::default();
         self.stall.forget();
+        self.hang.forget();
         self.sent_paused = false;
         self.tidy();
         self.config = self.configured.clone();
@@ -649,20 +663,50 @@ impl Machine {
         if let Err(failure) = disk_move::settle_switch(self) {
             return if self.running.is_some() { Ok(()) } else { Err(failure) };
         }
-        let mut status = self.running()?.poll_status(&|| self.context.cancelled());
-        if status.is_err() && self.context.cancelled() {
-            return Err(Failure::Cancelled);
+        match self.poll()? {
+            Polled::Status(status) => self.judge(&status),
+            Polled::Hung(why) => {
+                self.agent.excuse_silence();
+                let replies = self.running()?.monitor.received();
+                self.hang.note(&why, replies, Instant::now())
+            }
+            Polled::WaitsForStorage => {
+                self.agent.excuse_silence();
+                self.look()
+            }
         }
-        // The storage may have returned just before it was probed.
-        if status.is_err() && !self.is_storage_blocked() {
-            status = self.running()?.status_within(READ_LIMIT);
-        }
-        if status.is_err() && self.is_storage_blocked() {
-            self.agent.excuse_silence();
-            return self.look();
-        }
+    }
 
-        self.judge(&status?)
+    pub(super) fn poll(&mut self) -> Result<Polled, Failure> {
+        let (running, context) = (self.running()?, &self.context);
+        let qemu = running.identity();
+        if let Some(why) = hang::stopped(qemu) {
+            return Ok(Polled::Hung(why));
+        }
+        let polled = match running.poll_status(&|| context.cancelled() || hang::stopped(qemu).is_some()) {
+            Ok(status) => Polled::Status(status),
+            Err(_) if context.cancelled() => return Err(Failure::Cancelled),
+            Err(failure) if running.process.has_ended() => return Err(failure),
+            Err(_) => match hang::stopped(qemu) {
+                Some(why) => return Ok(Polled::Hung(why)),
+                None if self.is_storage_blocked() => Polled::WaitsForStorage,
+                // The storage may have returned just before it was probed.
+                None => match self.running()?.status_within(READ_LIMIT) {
+                    Ok(status) => Polled::Status(status),
+                    Err(_) => {
+                        let why = format!("its QEMU process ({}) does not respond", qemu.pid);
+                        return Ok(Polled::Hung(why));
+                    }
+                },
+            },
+        };
+        self.hang.forget();
+        Ok(polled)
+    }
+
+    /// The QEMU of a guest that is on this node.
+    fn guest_qemu(&self) -> Option<Identity> {
+        self.running.as_ref().filter(|running| running.phase == Phase::Running).map(Running::identity)
     }
 
     fn guard_against_stall(&mut self) {
@@ -775,7 +819,9 @@ impl Resource for Machine {
         // The start of a guest that boots is no pause.
         self.follow_guest();
         self.agent.forget();
-        Ok(gone?)
+        gone?;
+        self.remove_unusable_states();
+        Ok(())
     }
 
     fn offline(&mut self) -> Result<(), Failure> {
@@ -796,6 +842,7 @@ impl Resource for Machine {
             Phase::Starting | Phase::Incoming | Phase::Off => return self.end(),
             Phase::Running => {}
         }
+        self.hang.wake(self.guest_qemu())?;
         let until = Instant::now() + self.config.shutdown_timeout;
         while self.next_offline != Some(OfflineAction::Kill)
             && !self.context.is_hurried()
@@ -858,6 +905,7 @@ impl Resource for Machine {
     }
 
     fn resume(&mut self) -> Result<(), Failure> {
+        self.hang.forget();
         self.agent.note_pause();
         let Some(running) = &self.running else { return Ok(()) };
         self.pause.end(running, running.process.fd())?;
@@ -905,6 +953,7 @@ impl Resource for Machine {
     fn control(&mut self, verb: &str, arguments: &serde_json::Value) -> Result<serde_json::Value, Failure> {
         self.pause.check_verb(verb)?;
         self.stall.check_verb(verb)?;
+        self.hang.before_verb(self.guest_qemu(), verb)?;
         self.verb(verb, arguments)
     }
 }

@@ -68,6 +68,8 @@ type Reply = Result<Value, String>;
 struct Waiting {
     next: u64,
     replies: BTreeMap<u64, SyncSender<Reply>>,
+    /// Also those that came too late.
+    received: u64,
     closed: bool,
 }
 
@@ -144,6 +146,11 @@ impl Monitor {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Value, QmpError> {
         self.send(command, json!({}), None::<&UnixStream>, limit, is_cancelled)
+    }
+
+    /// How many replies QEMU has sent.
+    pub(crate) fn received(&self) -> u64 {
+        self.waiting.lock().received
     }
 
     /// Gives QEMU an open file under a name.
@@ -328,7 +335,9 @@ impl Hear {
             Some(value) => Ok(value.take()),
             None => Err(message["error"]["desc"].as_str().unwrap_or("no reason given").to_owned()),
         };
-        if let Some(waiter) = self.waiting.lock().replies.remove(&id) {
+        let mut waiting = self.waiting.lock();
+        waiting.received += 1;
+        if let Some(waiter) = waiting.replies.remove(&id) {
             // Nobody waits any more: too late.
             let _ = waiter.try_send(reply);
         }

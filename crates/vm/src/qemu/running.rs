@@ -9,6 +9,7 @@ use crate::disk_move::Job;
 use crate::pause::Cpus;
 use csv_resource_api::api::Failure;
 use csv_resource_api::mounts::Volumes;
+use csv_sys::proc::Identity;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::sync::{Arc, OnceLock};
@@ -18,6 +19,8 @@ use std::time::{Duration, Instant};
 pub(crate) const QUICK: Duration = Duration::from_secs(20);
 /// For `stop` and `cont`, which wait for requests that are under way or open images.
 pub(crate) const SLOW: Duration = Duration::from_secs(120);
+/// For an answer to a health check.
+const POLL: Duration = Duration::from_secs(5);
 /// For QEMU to end after `quit`.
 const QUIT_LIMIT: Duration = Duration::from_secs(10);
 
@@ -122,6 +125,10 @@ impl Running {
         self.watch.end()
     }
 
+    pub(crate) fn identity(&self) -> Identity {
+        Identity { pid: self.process.pid(), start: self.process.start_ticks() }
+    }
+
     /// The state of the guest, as QEMU names it.
     pub(crate) fn status(&self) -> Result<String, Failure> {
         self.status_within(QUICK)
@@ -131,7 +138,7 @@ impl Running {
     pub(crate) fn poll_status(&self, is_cancelled: &dyn Fn() -> bool) -> Result<String, Failure> {
         let status = self
             .monitor
-            .query("query-status", QUICK, is_cancelled)
+            .query("query-status", POLL, is_cancelled)
             .map_err(|error| self.in_words("query-status", &error))?;
         Ok(status["status"].as_str().unwrap_or("unknown").to_owned())
     }

@@ -5,7 +5,7 @@
 //! <disk>.vmstate.part       being written      --synced, renamed-->  <disk>.vmstate
 //! <disk>.vmstate            the next start goes on from it
 //!   renamed, synced before the guest runs -->  <disk>.vmstate.resumed   removed once it runs
-//!   cannot be loaded, or an image changed -->  <disk>.vmstate.bad       kept for inspection; cold start
+//!   cannot be loaded, or an image changed -->  <disk>.vmstate.bad       cold start; removed once the guest has booted
 //! <disk>.vmstate.skipped    earlier paths that a start could not read; a state found there later is out of date
 //! ```
 //!
@@ -431,11 +431,20 @@ impl Machine {
             Failure::new(format!("the saved state {} cannot be renamed: {error}", path.display()))
         })?;
         let text = format!(
-            "the saved state cannot be used ({why}) and was renamed to {}; booting the VM from its disks",
-            bad.display()
+            "the saved state {} cannot be used ({why}); booting the VM from its disks",
+            path.display()
         );
         self.context.event(EventLevel::Error, &text);
         Ok(false)
+    }
+
+    /// A guest that has booted writes to its disks, so the states that were put aside can never be resumed.
+    pub(super) fn remove_unusable_states(&self) {
+        for path in self.state_path().iter().chain(&self.config.previous_states) {
+            if fs::remove_file(with(path, ".bad")).is_ok() && path.try_exists().is_ok_and(|exists| !exists) {
+                let _useless_without_its_state = fs::remove_file(metadata_path(path));
+            }
+        }
     }
 
     /// Throws a saved state away.
