@@ -181,6 +181,11 @@ pub enum ImageFormat {
     Qed,
 }
 
+impl ImageFormat {
+    pub const ALL: [ImageFormat; 7] =
+        [Self::Raw, Self::Qcow2, Self::Vmdk, Self::Vhdx, Self::Vhd, Self::Vdi, Self::Qed];
+}
+
 impl std::str::FromStr for ImageFormat {
     type Err = &'static str;
 

@@ -5,7 +5,7 @@ use crate::call::Call;
 use crate::guest::STATUS;
 use crate::{Result, audit, names, router, views};
 use csv_api_client::model::ProblemKind;
-use csv_api_client::model::{Control, Output, Problem, Role, VmStats};
+use csv_api_client::model::{Control, Output, Problem, Remedy, Role, VmStats};
 use csv_cluster::db::{ClusterDb, Resource};
 use csv_file_helper::files::DiskStep;
 use csv_node_tools::request;
@@ -40,11 +40,10 @@ pub(crate) fn run(call: &Call, mut control: Control) -> Result<Output> {
         return Ok(Output { output: json!({ "discarded": discarded }) });
     }
     Ok(Output {
-        output: call.node().ask(request::Control {
-            resource: resource.name.clone(),
-            verb,
-            arguments: json!(arguments),
-        })?,
+        output: call
+            .node()
+            .ask(request::Control { resource: resource.name.clone(), verb, arguments: json!(arguments) })
+            .map_err(|problem| problem.recognizing([Remedy::ReplaceAccount]))?,
     })
 }
 

@@ -103,11 +103,11 @@ fn check_detected(image: &Image, has_other_files: bool) -> anyhow::Result<()> {
         Ok(named) => ensure!(
             named == detected,
             "the source is named like a {named} image, but its content looks like {detected}; check that it is the \
-             right file and complete, then state its format with --format"
+             right file and complete, then add --format FORMAT"
         ),
         Err(_) => ensure!(
             !has_other_files,
-            "the source looks like a {detected} image that refers to other files; confirm this with --format \
+            "the source looks like a {detected} image that refers to other files; to confirm this, use --format \
              {detected}, or use --format raw if it is a raw disk"
         ),
     }

@@ -6,7 +6,7 @@ use super::{Kind, Step, staged};
 use crate::machine::Flow;
 use crate::worker::{COPY_LIMIT_S, follow_helper};
 use crate::{Backend, Result, Running, paths};
-use csv_api_client::model::{DiskImport, ImageFormat};
+use csv_api_client::model::{DiskImport, ImageFormat, Remedy};
 use csv_cluster::db::{Access, Claim, ClusterDb};
 use csv_file_helper::files::{ImageJob, Operation, Staged};
 use csv_types::snapshot::DIRECTORY;
@@ -91,7 +91,16 @@ impl NewFile {
                     sparse,
                 };
                 let target = paths::absolute(task, &file.volume, &file.path).display().to_string();
-                json!(run(job)?.map(|imported| DiskImport { target, ..imported }))
+                let remedies = ImageFormat::ALL
+                    .map(Some)
+                    .into_iter()
+                    .chain([None])
+                    .map(|format| Remedy::ChooseFormat { format });
+                json!(
+                    run(job)
+                        .map_err(|problem| problem.recognizing(remedies))?
+                        .map(|imported| DiskImport { target, ..imported })
+                )
             }
             Contents::Clone { source: typed } => {
                 // Without room for the clone, the copy fails if the source is written meanwhile.

@@ -19,7 +19,7 @@ use crate::snapshots::store::Store;
 use crate::snapshots::undo::{UndoSnapshot, make_room};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running, names, paths, templates, usage, volumes};
-use csv_api_client::model::{Problem, ProblemKind};
+use csv_api_client::model::{Problem, ProblemKind, Remedy};
 use csv_cluster::db::{Access, Claim, ClusterDb, Command};
 use csv_file_helper::backup::{BackupJob, Listed, SavedFile};
 use csv_file_helper::files::{
@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
 
-const TRUST: &str = "If you trust everyone who could have changed the copy, repeat the command with --trust.";
+const TRUST: &str = "If you trust everyone who could have changed the copy, {}.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -106,8 +106,9 @@ impl RecoverVm {
                 Problem::new(
                     ProblemKind::Conflict,
                     format!("the backup is from the volume {}, which is not online here", file.volume),
-                    "Choose another with --volume.",
+                    "To choose another, {}.",
                 )
+                .with_remedy(Remedy::ChooseVolume)
             };
             file.volume = match volume {
                 Some(typed) => volumes::named(db, typed)?.name.clone(),
@@ -169,7 +170,7 @@ impl RecoverVm {
                 "the copy of {} is set-user-ID or set-group-ID, or has a privileged attribute",
                 file.original
             );
-            return Err(Problem::new(ProblemKind::Conflict, detail, TRUST));
+            return Err(Problem::new(ProblemKind::Conflict, detail, TRUST).with_remedy(Remedy::Trust));
         }
         if is_trusted || privileged.is_empty() {
             return Ok(self);
@@ -180,7 +181,7 @@ impl RecoverVm {
             self.label.name,
             Vec::from_iter(privileged.iter().map(|key| format!("{key:?}"))).join(", ")
         );
-        Err(Problem::new(ProblemKind::Conflict, detail, TRUST))
+        Err(Problem::new(ProblemKind::Conflict, detail, TRUST).with_remedy(Remedy::Trust))
     }
 
     /// The properties that the VM gets here.
@@ -211,15 +212,15 @@ impl RecoverVm {
     }
 
     fn definition(&self, db: &ClusterDb) -> Result<Vec<Command>> {
+        let rename = Remedy::RenameVm { vm: self.name.clone() };
         let advice = match self.source {
             Source::Backup { .. } => {
-                "Name the VM that it belongs to, or restore a backup under a new name with --as."
+                format!("Name the VM that it belongs to. To restore it as a new VM, {}.", Remedy::NewName)
             }
-            Source::Replica { .. } => {
-                "Rename the VM of that name at this site with `csvctl vm rename`, or remove it."
-            }
+            Source::Replica { .. } => format!("Remove the VM of that name at this site, or {rename}."),
         };
-        let commands = restore_vm::definition(db, &self.name, &self.label, self.properties(db), advice)?;
+        let commands = restore_vm::definition(db, &self.name, &self.label, self.properties(db), &advice)
+            .map_err(|problem| problem.recognizing([Remedy::NewName, rename]))?;
         Ok(commands.into_iter().chain(self.policies(db)).collect())
     }
 

@@ -12,6 +12,7 @@ use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running, names, paths, usage};
 use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
+use csv_api_client::model::Remedy;
 use csv_cluster::db::{Claim, ClusterDb, Command, ResourceState};
 use csv_file_helper::files::{Intent, Operation, Placement, RestoreQuery, Staged, User, VmFilesJob};
 use csv_types::snapshot::{DIRECTORY, VmLabel};
@@ -68,10 +69,15 @@ impl RestoreVm {
     }
 
     fn definition(&self, db: &ClusterDb) -> Result<Vec<Command>> {
-        let clone = format!("Use `csvctl vm clone {} NEW --snapshot {}`.", self.name, self.snapshot);
+        let advice = format!("To get its contents as a new VM, {}.", self.cloning());
         let properties =
             vm_copy::restored_properties(&self.label.kind, &self.label.properties, &self.renames);
-        definition(db, &self.name, &self.label, properties, &clone)
+        definition(db, &self.name, &self.label, properties, &advice)
+            .map_err(|problem| problem.recognizing([self.cloning()]))
+    }
+
+    fn cloning(&self) -> Remedy {
+        Remedy::CloneSnapshot { vm: self.name.clone(), snapshot: self.snapshot.clone() }
     }
 
     /// The cluster could restart a failed VM, and a node may not have finished stopping one.
@@ -170,9 +176,10 @@ impl RestoreVm {
             !usage.missing.contains(file)
                 || users.iter().any(|user| matches!(user, User::Vm(_) | User::Proxmox(_)))
         });
-        let next = "Use `csvctl vm clone --snapshot`, or free the file first.";
+        let next = "Free the file first, or {}.";
         usage.check().map_err(|problem| {
             Problem::refusal(problem.kind, format!("cannot restore {}: {}", self.name, problem.detail), next)
+                .with_remedy(self.cloning())
         })
     }
 

@@ -72,7 +72,7 @@ impl Store {
                 Ok(Some(account))
             }
             Ok(_) | Err(_) => Err(Failure::NotHere(format!(
-                "{} is damaged or from a newer release; upgrade this node, or remove the file and join with --replace",
+                "{} is damaged or from a newer release; upgrade this node, or remove the file and add --replace when you join",
                 path.display()
             ))),
         }

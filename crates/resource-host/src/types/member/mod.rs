@@ -228,7 +228,7 @@ impl Member {
         let Settings { name, aliases, domain, .. } = &self.settings;
         if exists && self.account.is_none() && !request.replace {
             return Err(Failure::new(format!(
-                "the name {} is taken by a computer account in {domain}; choose another, or take it over with --replace",
+                "the name {} is taken by a computer account in {domain}; choose another, or add --replace to take it over",
                 self.server()
             )));
         }
