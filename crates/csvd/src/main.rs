@@ -8,6 +8,7 @@
 mod api;
 mod canonical;
 mod connection;
+mod console_address;
 mod daemon;
 mod directories;
 mod engine;
@@ -85,6 +86,8 @@ fn run(args: &Args) -> anyhow::Result<()> {
     let watchdog = Watchdog::start(&daemon)?;
     let collector = Arc::clone(&daemon);
     std::thread::spawn(move || collect(&collector));
+    let ((running, end), keeper) = (sync_channel(0), Arc::clone(&daemon));
+    let address = std::thread::spawn(move || console_address::keep(&keeper, &end));
     let (stopped, stop) = sync_channel(1);
     let (ordered, obeyed) = (Arc::clone(&daemon), stopped.clone());
     std::thread::spawn(move || {
@@ -99,6 +102,8 @@ fn run(args: &Args) -> anyhow::Result<()> {
     std::thread::spawn(move || serving.serve(&listener, &stopped));
     stop.recv().context("the admin server stopped")?;
     server.finish();
+    drop(running);
+    let _expires_anyway = address.join();
     watchdog.put_out();
     let _ = fs::remove_file(daemon.config.run_dir.join("csvd.sock"));
     daemon.event("csvd-ended", "csvd stopped".into());

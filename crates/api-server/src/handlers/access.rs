@@ -7,12 +7,9 @@ use crate::{Result, access, certificate, ports, unix_ms};
 use csv_api_client::model::{
     Change, Credential, GroupSpec, NewToken, Problem, ResourceSpec, Session, SignIn, Token, Web, WebSpec,
 };
-use csv_cluster::db::{ClusterDb, Command};
+use csv_cluster::db::{CONSOLE_ADDRESS, CONSOLE_GROUP, ClusterDb, Command};
 use csv_tasks::edits;
 
-/// The group and the resource that keep the console's address on a node that works.
-const GROUP: &str = "console";
-const ADDRESS: &str = "console-address";
 const SESSION_S_MAX: u32 = 7 * 86_400;
 /// The audit trail has so much of a name that anybody may have typed.
 const USER_CHARS_MAX: usize = 64;
@@ -74,18 +71,18 @@ pub(crate) fn put_web(call: &Call, spec: WebSpec) -> Result<Change> {
     let mut settings = changed(Settings::stored(&db), spec)?;
     let port = opens_port.then_some(settings.port);
     ports::check(ports::WEB, &db, &db.settings, call.node().config().cluster_port, port)?;
-    let kept = db.resources.get(ADDRESS).and_then(|resource| resource.properties.get("address"));
+    let kept = db.resources.get(CONSOLE_ADDRESS).and_then(|resource| resource.properties.get("address"));
     renew_certificate(&mut settings, &db, address.as_ref().or(kept))?;
     let mut commands = Vec::new();
     if let Some(address) = address {
         let properties = [("address".to_owned(), Some(address))].into();
-        commands.extend(edits::group_difference(&db, GROUP, GroupSpec::default(), None)?);
+        commands.extend(edits::group_difference(&db, CONSOLE_GROUP, GroupSpec::default(), None)?);
         commands.extend(edits::resource_difference(
             &db,
-            ADDRESS,
+            CONSOLE_ADDRESS,
             ResourceSpec {
                 kind: Some("IPAddress".to_owned()),
-                group: Some(GROUP.to_owned()),
+                group: Some(CONSOLE_GROUP.to_owned()),
                 properties,
                 ..Default::default()
             },
@@ -95,7 +92,11 @@ pub(crate) fn put_web(call: &Call, spec: WebSpec) -> Result<Change> {
     let is_new = matches!(commands.last(), Some(Command::ResourceAdd { .. }));
     commands.extend(call.node().to_store(SETTINGS_KEY, &settings));
     let changed = call.node().order_unless_changed(&db, &[SETTINGS_KEY], commands)?;
-    if is_new { Ok(Change { changed, ..groups::switch(call, GROUP, true)? }) } else { Ok(changed.into()) }
+    if is_new {
+        Ok(Change { changed, ..groups::switch(call, CONSOLE_GROUP, true)? })
+    } else {
+        Ok(changed.into())
+    }
 }
 
 fn changed(mut settings: Settings, spec: WebSpec) -> Result<Settings> {

@@ -23,6 +23,9 @@ use std::fmt;
 
 /// Start priority: groups of higher priority start first; 0 is not started by itself.
 pub const PRIORITY_DEFAULT: u32 = 2000;
+/// The group and the resource that keep the console's address on a node that works.
+pub const CONSOLE_GROUP: &str = "console";
+pub const CONSOLE_ADDRESS: &str = "console-address";
 /// Failures on record per group.
 pub const GROUP_FAILURES_MAX: usize = 64;
 

@@ -46,8 +46,8 @@ pub use command::{
 pub use csv_types::hidden::is_secret;
 pub use events::{Event, EventKind, Events, Level, NewEvent};
 pub use group::{
-    AntiAffinity, Failback, Group, GroupFailure, GroupPolicy, GroupState, MoveCause, MoveKind,
-    POLICY_LIST_MAX, PRIORITY_DEFAULT, PRIORITY_MAX,
+    AntiAffinity, CONSOLE_ADDRESS, CONSOLE_GROUP, Failback, Group, GroupFailure, GroupPolicy, GroupState,
+    MoveCause, MoveKind, POLICY_LIST_MAX, PRIORITY_DEFAULT, PRIORITY_MAX,
 };
 pub use growth::Growth;
 pub use key::{KeyParts, parse_key, parse_own_key, reservation_key};

@@ -1,13 +1,13 @@
 //! The order in which the groups of stopping nodes go offline: the reverse of their start order.
 //!
-//! A group waits for those that start after it. Apart from that, VMs go before services, and lower priorities first. A group that has
-//! to wait for a later one takes that one's rank, so no two groups wait for each other.
+//! A group waits for those that start after it. Apart from that, VMs go before services, lower priorities first, and the
+//! console's address last. A group that has to wait for a later one takes that one's rank, so no two groups wait for each other.
 
-use crate::db::{ClusterDb, Group};
+use crate::db::{CONSOLE_GROUP, ClusterDb, Group};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Whether the group has no VM, and its priority. The lowest stops first.
-type Rank = (bool, u32);
+/// Whether the group is the console's, whether it has no VM, and its priority. The lowest stops first.
+type Rank = (bool, bool, u32);
 
 /// The order for one state of the database.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ impl<'a> StopOrder<'a> {
         let left: Vec<&Group> = db.groups.values().filter(is_left).collect();
         let mut order = StopOrder::default();
         for group in &left {
-            let rank = (!with_vm.contains(&group.name), group.policy.priority);
+            let rank = (group.name == CONSOLE_GROUP, !with_vm.contains(&group.name), group.policy.priority);
             let earlier = started_before(db, group);
             for name in earlier.iter().copied().chain([group.name.as_str()]) {
                 let known = order.ranks.entry(name).or_insert(rank);

@@ -120,6 +120,7 @@ fn a_shutdown_reverses_the_start_order_and_everything_starts_again() {
     add_group(&mut bed, "manual", "VirtualMachine", policy(0, &[]), 1);
     add_group(&mut bed, "plain", "VirtualMachine", policy(2000, &[]), 2);
     add_group(&mut bed, "share", "FileShare", policy(1000, &[]), 1);
+    add_group(&mut bed, "console", "IPAddress", policy(1000, &[]), 2);
     bed.ok(Command::ClusterShutdown { reason: "test".into() });
     let mut rounds = Vec::new();
     while let commands @ [_, ..] = &group_plan(&bed)[..] {
@@ -135,7 +136,7 @@ fn a_shutdown_reverses_the_start_order_and_everything_starts_again() {
         }
         rounds.push(round.join(" "));
     }
-    assert_eq!(rounds, ["manual", "plain", "app", "db", "share"]);
+    assert_eq!(rounds, ["manual", "plain", "app", "db", "share", "console"]);
     assert!(bed.db.groups.values().all(|group| group.want_online && group.ordered_unix_ms.is_some()));
     bed.up(1);
     assert_eq!(group_plan(&bed), [], "n2 is still stopping");

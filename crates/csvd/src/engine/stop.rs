@@ -11,8 +11,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(200);
 const PROPOSE_LIMIT: Duration = Duration::from_secs(3);
 /// For the other nodes of a shutdown to unmount their volumes.
 const UNMOUNT_LIMIT: Duration = Duration::from_secs(60);
-/// For the other nodes, and clients that follow the shutdown, to learn that it is complete.
-const LINGER: Duration = Duration::from_millis(1500);
+/// For the other nodes, and clients that follow the shutdown, to learn that it is complete. A browser polls once a second.
+const LINGER: Duration = Duration::from_secs(3);
 
 /// Whether the database wants this node to stop: by a shutdown, or because an earlier csvd did not finish its stop.
 pub(crate) fn is_ordered(engine: &Engine) -> bool {

@@ -9,11 +9,13 @@
 //! worth no netlink library of our own, and every administrator can do the same by hand. Looks start no program.
 
 mod interfaces;
+mod lease;
 mod neighbours;
 mod packet;
 #[cfg(test)]
 mod tests;
 
+pub use lease::Lease;
 pub use packet::checksum;
 
 use super::keep;

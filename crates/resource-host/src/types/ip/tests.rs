@@ -192,3 +192,21 @@ fn addresses_of_one_subnet_come_and_go_by_themselves() {
     });
     assert_eq!(first_bed.events(), Vec::<String>::new());
 }
+
+#[test]
+fn a_lease_has_a_lifetime_and_never_takes_an_address_that_is_on_the_node() {
+    let net = Net::new();
+    let shown = || sh("ip", &["-n", &net.left, "-oneline", "address", "show"]);
+    net.on_left(|| {
+        for address in ["10.77.0.9/24", "fd77::9/64"] {
+            let lease = Lease::take(&properties(&[("address", address)])).unwrap();
+            lease.renew().unwrap();
+            let all = shown();
+            assert!(!all.lines().find(|line| line.contains(address)).unwrap().contains("forever"), "{all}");
+            drop(lease);
+            assert!(!shown().contains(address));
+        }
+        Lease::take(&properties(&[("address", "10.77.0.1/24")])).unwrap_err();
+    });
+    assert!(shown().contains("10.77.0.1/24"));
+}
