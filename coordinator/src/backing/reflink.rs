@@ -8,6 +8,7 @@ use super::private_blocks::PrivateBlocks;
 use super::{BackingFs, FsKind, Result, errno, id_in, or_by_path, proc_path};
 use csv_layout::Extent;
 use csv_lun::sys::{self, RawExtent};
+use csv_types::deduplication::Pair;
 use csv_types::{ByteRange, FileId};
 use parking_lot::Mutex;
 use prost::Message;
@@ -191,6 +192,13 @@ impl Reflinks<'_> {
         [source, target].into_iter().for_each(|file| self.0.reflink.private.lock().forget(file));
         let clone = || sys::clone_range((&from, range.start), (&to, at), range.len()).map_err(read_only_fd);
         self.watch(target, self.with_room(clone))
+    }
+
+    /// As [`Self::clone_range`], for ranges with equal contents, so the target keeps its times. Not durable on return.
+    pub(crate) fn share_equal(self, source: FileId, target: FileId, pairs: &[Pair]) -> Result<()> {
+        let clone =
+            |pair: &Pair| self.clone_range(source, ByteRange::at(pair.source, pair.len), target, pair.target);
+        self.keeping_times(target, &*self.0.changing_fd(target)?, || pairs.iter().try_for_each(clone))
     }
 
     /// The start of `range`, up to the end of its first few hundred extents. That bounds the time of a call on it.

@@ -15,6 +15,7 @@ mod catalog;
 mod clone;
 mod compaction;
 mod compare;
+mod deduplication;
 mod drivers;
 mod jobs;
 mod paging;

@@ -2,7 +2,8 @@
 
 use super::runner::Caller;
 use super::{
-    Catalog, Error, Result, Snapshots, Subvolumes, clone, compaction, compare, restore, space, taking, usage,
+    Catalog, Error, Result, Snapshots, Subvolumes, clone, compaction, compare, deduplication, restore, space,
+    taking, usage,
 };
 use crate::request::{Call, Done, Fail};
 use csv_proto::{Data, SnapshotCall, reply};
@@ -58,6 +59,7 @@ async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
     match request {
         Request::Subvolumes { request } => return Subvolumes(service).serve(request).await,
         Request::Compact(step) => return compaction::run(service, &step).await.map(Reply::Compacted),
+        Request::Deduplicate(step) => deduplication::run(service, &step).await?,
         _ if call.applied.is_some() => {}
         Request::Begin { label, from, hold, is_successor } => {
             taking::begin(caller, *label, from, hold, is_successor).await?

@@ -1,9 +1,10 @@
-//! Compaction changes where a file is stored, and nothing else.
+//! Compaction and deduplication change where a file is stored, and nothing else.
 
 use super::rig::*;
 use super::sharing::*;
 use csv_proto::Access;
 use csv_types::compaction::{Progress, Step};
+use csv_types::deduplication::{self, Pair};
 use csv_types::snapshot::{RefusalKind, Reply, Request};
 use csv_types::{ByteRange, FileId};
 use std::sync::atomic::Ordering;
@@ -113,5 +114,42 @@ fn a_sparse_image_is_examined_in_bounded_steps_and_keeps_its_holes() {
             let ended = step(&b, Step { offset: begun.next.unwrap(), ..first() });
             assert_eq!((begun.extents, begun.copied_bytes, ended.extents, ended.next), (limit, 0, 1, None));
         }
+    });
+}
+
+#[test]
+fn only_equal_blocks_become_shared_despite_writes_during_and_after_the_recall() {
+    on_xfs(|rig| {
+        let (a, b, fs) = (rig.node(N1), rig.node(N2), rig.co().fs());
+        let ((source, mut theirs), target) = (image(&a, "f", MIB), image(&a, "g", MIB).0);
+        fs.write(target, 0, &theirs).unwrap();
+        let (mut own, grant) = (theirs.clone(), b.granted(target, 0, BLOCK, Access::Write));
+        b.returns.store(false, Ordering::SeqCst);
+        let request = |target: &str, len| {
+            let pairs = vec![Pair { source: 0, target: 0, len }];
+            Request::Deduplicate(deduplication::Step { source: "f".into(), target: target.into(), pairs })
+        };
+        let call = a.start(op(&request("g", 2 * MIB)));
+        let recall = b.wait_recall();
+        rig.write_lun(place(&grant, 0), &[0xee; 4096]);
+        own[..4096].fill(0xee);
+        b.give_back(&recall);
+        b.returns.store(true, Ordering::SeqCst);
+        decode(a.finish(call)).unwrap();
+        let shared = fs.reflinks().shared(target, ByteRange::new(0, MIB)).unwrap();
+        assert_eq!(shared.iter().map(|piece| piece.range.len()).sum::<u64>(), MIB - BLOCK);
+        write_directly(rig, &b, (source, &mut theirs), MIB / 2, 0xaa);
+        write_directly(rig, &b, (target, &mut own), MIB / 4, 0xbb);
+        assert!(contents(rig, "f") == theirs && contents(rig, "g") == own);
+        snapshot(&a, "s", &["g"]);
+        for (target, len) in [("f", MIB), (".snapshots/s/g", MIB), ("g", 5), ("g", 9 * MIB)] {
+            assert_eq!(
+                ask(&a, &request(target, len)).unwrap_err().kind,
+                RefusalKind::Invalid,
+                "{target} {len}"
+            );
+        }
+        drop((a, b));
+        rig.check_file_system();
     });
 }

@@ -2,6 +2,7 @@
 
 pub mod backup;
 mod bulk;
+mod clusters;
 pub mod files;
 pub mod import;
 pub mod pace;

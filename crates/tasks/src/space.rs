@@ -20,7 +20,7 @@ const RANGES_MAX: usize = 1 << 22;
 /// The shared blocks that have been seen.
 #[derive(Default)]
 pub(crate) struct Shared {
-    ranges: RangeSet<u64>,
+    pub(crate) ranges: RangeSet<u64>,
     pub(crate) bytes: u64,
 }
 
@@ -53,15 +53,7 @@ impl Shared {
                     sum.shared_bytes += more.shared_bytes;
                 }
                 shared.into_iter().for_each(|(start, end)| self.add(start..end));
-                if self.ranges.len() > RANGES_MAX {
-                    let detail = format!(
-                        "{} has more than {RANGES_MAX} shared ranges, too many to add up",
-                        store.volume
-                    );
-                    return Err(Problem::conflict(format!(
-                        "{detail}; `csvctl snapshot list` shows the space of each snapshot"
-                    )));
-                }
+                check_ranges(store.volume, self.ranges.len())?;
                 position = next;
             }
         }
@@ -69,8 +61,21 @@ impl Shared {
     }
 }
 
+pub(crate) fn check_ranges(volume: &str, count: usize) -> Result<()> {
+    if count <= RANGES_MAX {
+        return Ok(());
+    }
+    Err(Problem::conflict(format!(
+        "{volume} has more than {RANGES_MAX} shared ranges, too many to add up; `csvctl snapshot list` shows the space of each snapshot"
+    )))
+}
+
 /// The VMs that use each file on the volume.
-fn users(node: &dyn Backend, db: &ClusterDb, volume: &str) -> Result<BTreeMap<String, Vec<String>>> {
+pub(crate) fn users(
+    node: &dyn Backend,
+    db: &ClusterDb,
+    volume: &str,
+) -> Result<BTreeMap<String, Vec<String>>> {
     let job =
         VmFilesJob::Captured { vms: names::machines(db).cloned().collect(), volumes: paths::readable(db) };
     let files: BTreeMap<String, Vec<String>> =

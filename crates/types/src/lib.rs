@@ -7,6 +7,7 @@
 pub mod admin;
 pub mod compaction;
 pub mod config;
+pub mod deduplication;
 pub mod groups;
 pub mod hidden;
 pub mod ids;

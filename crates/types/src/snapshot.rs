@@ -367,6 +367,8 @@ pub enum Request {
     },
     /// Defragments a part of a file.
     Compact(crate::compaction::Step),
+    /// Makes a part of a file share the blocks of another, where both have the same contents.
+    Deduplicate(crate::deduplication::Step),
     /// Lists or changes subvolumes, which need the same kind of volume as snapshots.
     Subvolumes {
         /// What to do.

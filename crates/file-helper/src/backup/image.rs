@@ -172,6 +172,25 @@ fn increment(
     Ok(read_bytes)
 }
 
+/// What several files of the chain have counts once.
+pub(super) fn measure(shelf: &Shelf, files: &[String]) -> Result<u64> {
+    let (mut ranges, mut plain_bytes) = (Vec::new(), 0);
+    for name in files {
+        let file = open_regular(&shelf.directory.join(name))?;
+        match crate::clusters::Clusters::of(&file).filter(|_| name.ends_with(".qcow2")) {
+            Some(clusters) => {
+                ranges.extend(clusters.runs(0..u64::MAX)?.iter().map(|run| (run.guest, run.guest + run.len)))
+            }
+            None => plain_bytes += file.metadata()?.len(),
+        }
+    }
+    ranges.sort_unstable();
+    let add = |(bytes, at): (u64, u64), (start, end): (u64, u64)| {
+        (bytes + end.saturating_sub(start.max(at)), end.max(at))
+    };
+    Ok(ranges.into_iter().fold((plain_bytes, 0), add).0)
+}
+
 /// The backup is not trusted, so an image is read in the sandbox of an import.
 pub(super) fn extract(shelf: &Shelf, file: &SavedFile, target: Location, report: Report<'_>) -> Result<()> {
     let (source, path) = (shelf.directory.join(&file.file), target.path());

@@ -53,6 +53,8 @@ pub enum BackupJob {
     Delete { shelf: Shelf, names: Vec<String> },
     /// `Vec<Listed>`: all of the VM's backups, with what was found in these.
     Verify { shelf: Shelf, names: Vec<String>, mibps: Option<u32> },
+    /// `u64`: the most data that an image has whose chain is these files.
+    Measure { shelf: Shelf, files: Vec<String> },
     /// `()`. Creates `target` on a volume.
     Extract { shelf: Shelf, file: SavedFile, target: PathBuf },
 }
@@ -87,6 +89,7 @@ pub(crate) fn run(mount_dir: &Path, job: BackupJob) -> Result<Value, Problem> {
             BackupJob::Verify { shelf, names, mibps } => {
                 json!(shelf.verify(&names, &mut Pace::new(mibps), &report)?)
             }
+            BackupJob::Measure { shelf, files } => json!(image::measure(&shelf, &files)?),
             BackupJob::Extract { shelf, file, target } => {
                 json!(image::extract(&shelf, &file, Location::on_volume(mount_dir, &target)?, &report)?)
             }

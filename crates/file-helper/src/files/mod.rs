@@ -6,6 +6,7 @@
 
 mod copy;
 mod delete;
+mod families;
 mod images;
 mod list;
 mod old_paths;
@@ -24,13 +25,14 @@ mod vm_restore;
 mod volume;
 
 pub(crate) use copy::{Version, next_data};
+pub use families::FamilyJob;
 pub use images::ImageJob;
 pub use old_paths::OldPaths;
 pub use open::{NodeOpenFiles, OpenFiles};
 pub use staging::{Staged, StagingStep};
 pub use templates::as_own_directory;
 pub use usage::{EarlierSnapshot, Intent, Known, Recorded, Subject, Usage, User};
-pub use vm_disks::{DiskJob, DiskStep};
+pub use vm_disks::{DiskJob, DiskStep, Estimate};
 pub use vm_files::{OwnFile, VmFiles, VmFilesJob};
 pub use vm_restore::{Placement, RestoreQuery};
 pub use volume::VolumePath;
@@ -87,6 +89,8 @@ pub enum Operation {
     Backup(Box<crate::backup::BackupJob>),
     /// As its variant says.
     Replication(Box<crate::replication::LinkJob>),
+    /// As its variant says.
+    Family(FamilyJob),
     /// `Vec<Upload>`.
     ListUploads,
     /// `Upload`.
@@ -114,9 +118,10 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// Whether it is known to change nothing.
+    /// Whether it is known to change nothing that users see.
     #[must_use]
     pub fn is_query(&self) -> bool {
+        use crate::backup::BackupJob;
         use DiskStep::{Check, IsSaved, List, Plan};
         matches!(
             self,
@@ -124,6 +129,7 @@ impl Operation {
                 | Operation::OpenFiles { .. }
                 | Operation::Users { .. }
                 | Operation::ProxmoxGuests
+                | Operation::Family(_)
                 | Operation::ListUploads
                 | Operation::CheckOldPaths(_)
                 | Operation::ProbeLuns(_)
@@ -131,7 +137,7 @@ impl Operation {
                 | Operation::Image(ImageJob::Sizes(_))
         ) || matches!(self, Operation::VmDisks(job) if matches!(job.step, List | IsSaved | Check { .. } | Plan { .. }))
             || matches!(self, Operation::Vm(job) if matches!(**job, VmFilesJob::PlanRestore(_) | VmFilesJob::Captured { .. }))
-            || matches!(self, Operation::Backup(job) if matches!(**job, crate::backup::BackupJob::List { .. }))
+            || matches!(self, Operation::Backup(job) if matches!(**job, BackupJob::List { .. } | BackupJob::ListOthers { .. } | BackupJob::Measure { .. }))
     }
 }
 
@@ -194,6 +200,9 @@ fn run(Job { mount_dir, volume: name, operation }: Job, data: impl Read) -> Resu
         }
         Operation::Backup(job) => crate::backup::run(&mount_dir, *job).map(Reply::Json),
         Operation::Replication(job) => job.run().map(Reply::Json),
+        Operation::Family(job) => families::run(job)
+            .map(Reply::Json)
+            .map_err(|error| Problem::conflict(format!("cannot find the files that share blocks: {error}"))),
         Operation::ListUploads => json(uploads::list(&volume()?)?),
         Operation::StartUpload(new) => json(uploads::start(&volume()?, new)?),
         Operation::WriteUpload { id, offset_bytes } => {

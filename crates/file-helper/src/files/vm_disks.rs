@@ -2,6 +2,7 @@
 
 use super::copy;
 use crate::bulk::BATCH_BYTES;
+use crate::clusters::Clusters;
 use crate::import::qemu_img::parse_percent;
 use anyhow::{Context, Error, Result, bail, ensure};
 use csv_api_client::model::{DiskKind, VmDisk};
@@ -54,16 +55,29 @@ pub enum DiskStep {
     Rename,
     /// `()`. Grows an image of a stopped VM.
     Grow { disk: VmDisk, size_bytes: u64 },
-    /// `Option<Plan>`; `None` for UEFI variables that the first start has yet to create. Changes nothing.
-    Plan { id: String, disk: VmDisk, target: PathBuf, is_live: bool },
-    /// `()`.
-    Prepare { plan: Plan, is_live: bool },
+    /// `Option<Estimate>`; `None` for UEFI variables that the first start has yet to create. Changes nothing. Below `room_bytes`,
+    /// it need not be exact.
+    Plan { id: String, disk: VmDisk, target: PathBuf, is_live: bool, room_bytes: u64 },
+    /// `()`. The copy of a clone gets no space in advance, since it is to share blocks again.
+    Prepare { plan: Plan, is_live: bool, is_clone: bool },
     /// `()`, after lines with the progress in percent. Copies and commits for a stopped VM.
     Copy { plan: Plan, mibps: u64 },
     /// `Outcome`.
     Decide(Plan),
     /// `()`. Updates a libvirt definition, and removes what the move has left.
     Finish(Plan, Outcome),
+}
+
+/// A move, and the space that it needs.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Estimate {
+    pub plan: Plan,
+    /// The most that the copy takes.
+    pub bytes: u64,
+    /// What it would take if the VM were stopped. `None` if it includes the data of backing files.
+    pub stopped_bytes: Option<u64>,
+    /// In the target's directory, which may be in a subvolume.
+    pub free_bytes: u64,
 }
 
 struct Work<'a> {
@@ -96,10 +110,10 @@ pub(super) fn run(
             work.edit(|text| relocated_definition(text, Some(&job.vm.name), &BTreeMap::new()))?
         }
         DiskStep::Grow { disk, size_bytes } => work.grow(disk, *size_bytes)?,
-        DiskStep::Plan { id, disk, target, is_live } => {
-            return Ok(json!(work.plan(id, disk, target, *is_live)?));
+        DiskStep::Plan { id, disk, target, is_live, room_bytes } => {
+            return Ok(json!(work.plan(id, disk, (target, *room_bytes), *is_live)?));
         }
-        DiskStep::Prepare { plan, is_live } => work.prepare(plan, *is_live)?,
+        DiskStep::Prepare { plan, is_live, is_clone } => work.prepare(plan, *is_live, *is_clone)?,
         DiskStep::Copy { plan, mibps } => work.copy(plan, *mibps, report)?,
         DiskStep::Decide(plan) => return Ok(json!(work.decide(plan)?)),
         DiskStep::Finish(plan, outcome) => work.finish(plan, *outcome)?,
@@ -184,7 +198,13 @@ impl Work<'_> {
         grown.with_context(|| format!("cannot grow {}", real.display()))
     }
 
-    fn plan(&self, id: &str, disk: &VmDisk, target: &Path, is_live: bool) -> Result<Option<Plan>> {
+    fn plan(
+        &self,
+        id: &str,
+        disk: &VmDisk,
+        (target, room_bytes): (&Path, u64),
+        is_live: bool,
+    ) -> Result<Option<Estimate>> {
         let configured = path_of(disk)?;
         ensure!(
             self.find(target)?.is_none(),
@@ -215,25 +235,24 @@ impl Work<'_> {
         let is_filled = self.vm.kind != MACHINE
             && libvirt::check_move(&self.definition()?, disk, is_live).map_err(Error::msg)?
                 == libvirt::Holes::Filled;
-        let needed_bytes = if is_filled {
+        let bytes = if is_filled {
             shape.size_bytes
         } else if shape.has_backing_file {
             shape.size_bytes.min(shape.used_bytes + images::backing_bytes(&source))
-        } else if is_live && !shape.is_qcow2 && !shape.is_thick() && shape.size_bytes >= free_bytes {
+        } else if is_live
+            && !shape.is_qcow2
+            && !shape.is_thick()
+            && shape.size_bytes >= free_bytes.min(room_bytes)
+        {
             copy::bytes_in_units(&file)?
+        } else if is_live && shape.is_qcow2 {
+            // The copy is not compressed.
+            let runs = Clusters::of(&file).and_then(|clusters| clusters.runs(0..u64::MAX).ok());
+            shape.used_bytes.max(runs.iter().flatten().map(|run| run.len).sum())
         } else {
             shape.used_bytes
         };
-        let fits_if_stopped = !shape.has_backing_file && shape.used_bytes < free_bytes;
-        ensure!(
-            needed_bytes < free_bytes,
-            "its copy takes up to {} MiB, but {} has {} MiB free{}",
-            needed_bytes >> 20,
-            directory.display(),
-            free_bytes >> 20,
-            if fits_if_stopped { "; it fits if you stop the VM first" } else { "" }
-        );
-        Ok(Some(Plan {
+        let plan = Plan {
             id: id.to_owned(),
             disk: disk.name.clone(),
             configured: configured.to_owned(),
@@ -241,7 +260,9 @@ impl Work<'_> {
             inode: file.metadata()?.ino(),
             target: target.to_owned(),
             is_qcow2: shape.is_qcow2,
-        }))
+        };
+        let stopped_bytes = (!shape.has_backing_file).then_some(shape.used_bytes);
+        Ok(Some(Estimate { plan, bytes, stopped_bytes, free_bytes }))
     }
 
     /// Without this, a volume that is not mounted would look like one whose files are gone.
@@ -252,7 +273,7 @@ impl Work<'_> {
             .try_for_each(|dir| self.find(dir).map(drop))
     }
 
-    fn prepare(&self, plan: &Plan, is_live: bool) -> Result<()> {
+    fn prepare(&self, plan: &Plan, is_live: bool, is_clone: bool) -> Result<()> {
         self.check_available(plan)?;
         let create = || {
             let (source, target) = (File::open(&plan.source)?, plan.prepare()?);
@@ -260,7 +281,9 @@ impl Work<'_> {
             let shape = Shape::read(&source, plan.is_qcow2)?;
             // Otherwise the file is copied as it is.
             let is_converted = is_live || shape.has_backing_file;
-            if is_converted { shape } else { Shape::read(&source, false)? }.create(&target, &plan.target)
+            let shape = if is_converted { shape } else { Shape::read(&source, false)? };
+            Shape { used_bytes: if is_clone { 0 } else { shape.used_bytes }, ..shape }
+                .create(&target, &plan.target)
         };
         create().with_context(|| format!("cannot create {}", plan.target.display()))
     }
@@ -325,7 +348,19 @@ impl Work<'_> {
         if outcome == Outcome::Committed && self.vm.kind != MACHINE {
             self.edit(|text| libvirt::moved(text, &plan.configured, &plan.target))?;
         }
-        Ok(plan.clean_up(outcome)?)
+        plan.clean_up(outcome)?;
+        let left = match outcome {
+            Outcome::Committed => plan.source.with_file_name(""),
+            Outcome::Revoked => plan.target.with_file_name(""),
+            Outcome::Unknown => return Ok(()),
+        };
+        // The configuration may name a file there that a start has yet to create.
+        let is_named = |directory: &Path| {
+            self.vm.properties.values().any(|value| value.contains(&*directory.to_string_lossy()))
+        };
+        let is_needed =
+            is_named(&left) || outcome == Outcome::Committed && is_named(&plan.configured.with_file_name(""));
+        Ok(if is_needed { Ok(()) } else { super::templates::remove_directory(&left) }?)
     }
 }
 

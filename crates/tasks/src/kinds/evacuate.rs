@@ -1,15 +1,19 @@
-//! Moves the files of all VMs off a volume. Each file is a move of its own, so only one VM is reserved at a time.
+//! Moves the files of all VMs off a volume. Each file is a move of its own, so only one VM is reserved at a time. The
+//! space of all is checked first.
 
 use super::move_disk::{self, MoveDisk};
 use super::{Kind, Step};
 use crate::machine::Flow;
+use crate::room::{self, Total};
 use crate::runner::{self, Requester};
+use crate::snapshots::store::Store;
+use crate::space::Shared;
 use crate::vm_disks::Guest;
-use crate::{Backend, LOOK_EVERY, Result, Running, names, paths, tasks, usage, volumes};
+use crate::{Backend, LOOK_EVERY, Result, Running, names, paths, sharing, tasks, usage, volumes};
 use csv_api_client::model::ProblemKind;
-use csv_api_client::model::{DiskMove, Problem, Role, Task, TaskState};
+use csv_api_client::model::{DiskMove, Problem, Role, Task, TaskState, VmDisk};
 use csv_cluster::db::{Claim, ClusterDb, Operation};
-use csv_file_helper::files::{Intent, Subject, User};
+use csv_file_helper::files::{Estimate, Intent, Subject, User};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -31,6 +35,15 @@ pub struct Evacuate {
     /// The file whose turn it is, and the ID of its move.
     current: Option<(String, String)>,
     moved: Vec<serde_json::Value>,
+    /// The target volume, and the room that it will have left. See [`room`].
+    #[serde(default)]
+    leaves: Option<(String, u64)>,
+}
+
+fn target_volume(node: &dyn Backend, db: &ClusterDb, directory: &str, to: &str) -> Result<String> {
+    let any_file = node.config().mount_dir.join(directory).join("file");
+    let target = move_disk::target(node, db, &any_file.to_string_lossy(), to)?;
+    Ok(paths::locate(node, db, &target.to_string_lossy())?.0)
 }
 
 impl Evacuate {
@@ -41,9 +54,7 @@ impl Evacuate {
         DiskMove { to, mibps }: DiskMove,
     ) -> Result<Evacuate> {
         let volume = volumes::named(db, volume)?;
-        let any_file = node.config().mount_dir.join(volume.directory()).join("file");
-        let target = move_disk::target(node, db, &any_file.to_string_lossy(), &to)?;
-        if paths::locate(node, db, &target.to_string_lossy())?.0 == volume.name {
+        if target_volume(node, db, volume.directory(), &to)? == volume.name {
             return Err(Problem::invalid(format!("{to} is on the volume that is to be evacuated")));
         }
         let (volume, directory) = (volume.name.clone(), volume.directory().clone());
@@ -55,21 +66,72 @@ impl Evacuate {
     }
 
     /// The list of devices has the UEFI variables and the definition last, as it must: a disk's move can pin their paths.
+    fn files_here(&self, task: &Running, guest: &Guest<'_>) -> Vec<VmDisk> {
+        let devices = guest
+            .devices()
+            .inspect_err(|problem| task.note([format!("{}: {}", guest.vm.name, problem.detail)]));
+        let mut disks = devices.unwrap_or_default().disks;
+        disks.retain(|disk| disk.path.as_ref().is_some_and(|path| self.is_here(task, &guest.db, path)));
+        disks
+    }
+
+    /// Refuses the evacuation unless the target has room for all files that can be moved.
+    fn plan(&mut self, task: &Running) -> Result<()> {
+        let db = task.node().fresh_db()?;
+        let target = target_volume(task, &db, &self.directory, &self.to)?;
+        let (can_share, room_bytes) =
+            (sharing::is_possible(task, &target), room::available(task, &target, None, 0)?);
+        let (mut total, mut seen, mut free) = (Total::default(), Shared::default(), u64::MAX);
+        for vm in names::machines(&db) {
+            task.show(format!("measuring {}", vm.name), None);
+            let guest = Guest::of(task, db.clone(), &vm.name)?;
+            for disk in self.files_here(task, &guest) {
+                // The file's own move reports why it cannot be moved.
+                let estimate = MoveDisk::new(&guest, &disk.name, &self.to, 0).ok().flatten();
+                let estimate = estimate.and_then(|mut kind| kind.estimate(task, &guest, room_bytes).ok()?);
+                task.check_wanted()?;
+                let Some(Estimate { plan, bytes, stopped_bytes, free_bytes }) = estimate else { continue };
+                let (volume, path) = paths::locate(task, &db, &plan.source.to_string_lossy())?;
+                let (store, before, mut repeated) = (Store { node: task, volume: &volume }, seen.bytes, 0);
+                if can_share && stopped_bytes.is_some() && volume == self.volume {
+                    let shared =
+                        seen.measure(store, &[path])?.iter().map(|blocks| blocks.shared_bytes).sum::<u64>();
+                    repeated = shared.saturating_sub(seen.bytes - before);
+                }
+                total.add(bytes, repeated);
+                free = free.min(free_bytes);
+            }
+        }
+        let (what, bytes) = (format!("the evacuation of {}", self.directory), total.bytes());
+        let left = room::check(task, &what, (&target, bytes), None)?;
+        if bytes > free {
+            let detail = format!(
+                "{what} needs up to {} MiB, but {} has {} MiB free",
+                bytes >> 20,
+                self.to,
+                free >> 20
+            );
+            return Err(Problem::new(
+                ProblemKind::Conflict,
+                detail,
+                "Raise its limit, or choose another target.",
+            ));
+        }
+        self.leaves = Some((target, left));
+        if seen.bytes > 0 { sharing::record_families(task, &db, &self.volume) } else { Ok(()) }
+    }
+
     fn choose(&mut self, task: &Running) -> Result<Flow> {
+        if self.leaves.is_none() {
+            self.plan(task)?;
+        }
         let (db, first) = (task.node().fresh_db()?, self.vm.clone());
         for vm in names::machines(&db).filter(|vm| vm.name >= first) {
             if vm.name != self.vm {
                 (self.vm, self.visited) = (vm.name.clone(), Vec::new());
             }
-            let devices = Guest::of(task, db.clone(), &vm.name)?.devices();
-            let disks = devices
-                .inspect_err(|problem| task.note([format!("{}: {}", vm.name, problem.detail)]))
-                .unwrap_or_default()
-                .disks;
-            let mut here = disks
-                .into_iter()
-                .filter(|disk| disk.path.as_ref().is_some_and(|path| self.is_here(task, &db, path)));
-            if let Some(disk) = here.find(|disk| !self.visited.contains(&disk.name)) {
+            let here = self.files_here(task, &Guest::of(task, db.clone(), &vm.name)?);
+            if let Some(disk) = here.into_iter().find(|disk| !self.visited.contains(&disk.name)) {
                 self.current = Some((disk.name, uuid::Uuid::new_v4().to_string()));
                 return Ok(Flow::Next);
             }
@@ -101,7 +163,8 @@ impl Evacuate {
     fn begin(&self, task: &Running, disk: &str, id: &str) -> Result<()> {
         let guest = Guest::fresh(task, &self.vm)?;
         let kind = MoveDisk::new(&guest, disk, &self.to, self.mibps)?
-            .ok_or_else(|| Problem::conflict("it is there already"))?;
+            .ok_or_else(|| Problem::conflict("it is there already"))?
+            .within(task);
         let by = Requester {
             has_effects: true,
             user: tasks::get(task, task.id())?.user,

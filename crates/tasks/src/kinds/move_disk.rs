@@ -6,14 +6,17 @@
 use super::{Kind, Step};
 use crate::edits::is_active;
 use crate::machine::Flow;
+use crate::room::{self, Need};
 use crate::snapshots::schedule;
+use crate::snapshots::store::Store;
+use crate::space::Shared;
 use crate::vm_disks::Guest;
 use crate::worker::{COPY_LIMIT_S, follow_helper};
-use crate::{Backend, LOOK_EVERY, Result, Running, names, paths, usage};
+use crate::{Backend, LOOK_EVERY, Result, Running, names, paths, sharing, usage};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{DiskKind, Problem, VmDisk};
 use csv_cluster::db::{Access, Claim, ClusterDb, Volume};
-use csv_file_helper::files::{DiskStep, Intent};
+use csv_file_helper::files::{DiskStep, Estimate, Intent};
 use csv_vm::disk_move::{self, DEFINITION, MOVE_DISK, NVRAM, Outcome, Plan, Progress, reached};
 use csv_vm::qemu;
 use serde::{Deserialize, Serialize};
@@ -36,6 +39,27 @@ pub struct MoveDisk {
     is_announced: bool,
     /// The longer of the guest's two pauses.
     pause_ms: Option<f64>,
+    /// See [`room`].
+    #[serde(default)]
+    needs: Vec<Need>,
+    /// The task that this move is a part of. It has recorded the families of its files.
+    #[serde(default)]
+    evacuation: Option<String>,
+    #[serde(default)]
+    sharing: Sharing,
+}
+
+/// What the file shares blocks with.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum Sharing {
+    /// Also if the target cannot share blocks.
+    #[default]
+    Nothing,
+    Snapshots,
+    Family,
+    /// Its relatives may have moved before it.
+    Formerly,
 }
 
 /// Where a file goes for the destination `to`: a volume, a subvolume or a directory.
@@ -71,6 +95,11 @@ impl MoveDisk {
         }))
     }
 
+    #[must_use]
+    pub(super) fn within(self, evacuation: &Running) -> MoveDisk {
+        MoveDisk { evacuation: Some(evacuation.id().to_owned()), ..self }
+    }
+
     pub(crate) fn interrupted(node: &dyn Backend, db: &ClusterDb, vm: String, plan: Plan) -> MoveDisk {
         let (disk, to, target) = (plan.disk.clone(), plan.target.display().to_string(), plan.target.clone());
         let files = claims_of(node, db, &plan);
@@ -85,21 +114,75 @@ impl MoveDisk {
         moves.filter(|found| found.vm == vm).map(|found| (found.disk, found.target)).collect()
     }
 
-    fn plan(&mut self, task: &Running) -> Result<Flow> {
-        let (guest, id) = (Guest::fresh(task, &self.vm)?, task.id().replace('-', ""));
-        let disk = guest.disk(&self.disk)?;
+    /// Checks what the VM and its file allow. `None` for UEFI variables that do not exist yet.
+    pub(super) fn estimate(
+        &mut self,
+        task: &Running,
+        guest: &Guest<'_>,
+        room_bytes: u64,
+    ) -> Result<Option<Estimate>> {
+        let (disk, id) = (guest.disk(&self.disk)?, task.id().replace('-', ""));
         self.is_live = guest.is_running()?;
-        check_movable(&guest, &disk, self.is_live)?;
-        let step = DiskStep::Plan { id, disk, target: self.target.clone(), is_live: self.is_live };
-        let Some(plan) = guest.on_volumes::<Option<Plan>>(step)? else {
+        check_movable(guest, &disk, self.is_live)?;
+        guest.on_volumes(DiskStep::Plan {
+            id,
+            disk,
+            target: self.target.clone(),
+            is_live: self.is_live,
+            room_bytes,
+        })
+    }
+
+    fn check_room(&self, task: &Running, estimate: &Estimate, volume: &str) -> Result<()> {
+        let Estimate { bytes, stopped_bytes, free_bytes, .. } = *estimate;
+        let room = room::available(task, volume, self.evacuation.as_deref(), bytes)?.min(free_bytes);
+        if bytes <= room {
+            return Ok(());
+        }
+        let fits_if_stopped = stopped_bytes.is_some_and(|bytes| bytes <= room);
+        Err(Problem::conflict(format!(
+            "its copy takes up to {} MiB, but {} has {} MiB free for it{}",
+            bytes >> 20,
+            self.to,
+            room >> 20,
+            if fits_if_stopped { "; it fits if you stop the VM first" } else { "" }
+        )))
+    }
+
+    fn find_sharing(&self, task: &Running, db: &ClusterDb, source: &Path) -> Result<Sharing> {
+        let (volume, path) = paths::locate(task, db, &source.to_string_lossy())?;
+        let blocks = Shared::default().measure(Store { node: task, volume: &volume }, &[path])?;
+        let is_shared = blocks.iter().any(|blocks| blocks.shared_bytes > 0);
+        if is_shared && self.evacuation.is_none() && !sharing::has_family(task, source)? {
+            sharing::record_families(task, db, &volume)?;
+        }
+        Ok(match (sharing::has_family(task, source)?, is_shared) {
+            (true, true) => Sharing::Family,
+            (true, false) => Sharing::Formerly,
+            (false, true) => Sharing::Snapshots,
+            (false, false) => Sharing::Nothing,
+        })
+    }
+
+    fn plan(&mut self, task: &Running) -> Result<Flow> {
+        let guest = Guest::fresh(task, &self.vm)?;
+        let (volume, path) = paths::locate(task, &guest.db, &self.target.to_string_lossy())?;
+        let room_bytes = room::available(task, &volume, self.evacuation.as_deref(), 0)?;
+        let Some(estimate) = self.estimate(task, &guest, room_bytes)? else {
             guest
                 .store(&qemu::moved(&guest.vm.properties, NVRAM, &self.target).map_err(Problem::conflict)?)?;
             return Ok(self.succeed(task));
         };
+        self.check_room(task, &estimate, &volume)?;
+        let Estimate { plan, bytes, .. } = estimate;
         usage::others_of(task, &self.vm, vec![plan.source.clone(), plan.target.clone()], Intent::Move, &[])?
             .without(|user| matches!(user, csv_file_helper::files::User::Schedule(_)))
             .check()?;
         schedule::following(task, &guest.db, &plan.source, &plan.target)?;
+        if sharing::is_possible(task, &volume) {
+            self.sharing = self.find_sharing(task, &guest.db, &plan.source)?;
+        }
+        self.needs = vec![Need { volume, path, bytes }];
         (self.files, self.plan) = (claims_of(task, &guest.db, &plan), Some(plan));
         Ok(Flow::Next)
     }
@@ -109,7 +192,9 @@ impl MoveDisk {
         let (Some(plan), config) = (&self.plan, task.config()) else { return Ok(Flow::Goto("plan")) };
         reached(&config.run_dir, "recorded");
         let guest = Guest::fresh(task, &self.vm)?;
-        guest.on_volumes::<()>(DiskStep::Prepare { plan: plan.clone(), is_live: self.is_live })?;
+        room::check_all(task, "its copy", &self.needs, self.evacuation.as_deref())?;
+        let is_clone = self.sharing == Sharing::Family;
+        guest.on_volumes::<()>(DiskStep::Prepare { plan: plan.clone(), is_live: self.is_live, is_clone })?;
         reached(&config.run_dir, "prepared");
         let show = |_: &str, percent| task.show(format!("copying {} of {}", self.disk, self.vm), percent);
         if self.is_live {
@@ -117,14 +202,24 @@ impl MoveDisk {
                 show("", Some(percent));
                 task.check_wanted()
             })?;
-            return Ok(Flow::Next);
+            return self.share(task, &guest);
         }
         // Only a start that is ordered from now on is certain to find the ticket.
         if guest.again()?.is_running()? {
             return Err(Problem::conflict("the VM was started"));
         }
         let copy = guest.operation(DiskStep::Copy { plan: plan.clone(), mibps: self.mibps });
-        follow_helper(task, "", copy, COPY_LIMIT_S, &show).map(|()| Flow::Next)
+        follow_helper(task, "", copy, COPY_LIMIT_S, &show).and_then(|()| self.share(task, &guest))
+    }
+
+    /// The move is committed, so it succeeds even if this is cancelled or interrupted.
+    fn share(&self, task: &Running, guest: &Guest<'_>) -> Result<Flow> {
+        let earlier = Some(guest.db.vm_id(&guest.vm)).filter(|_| self.sharing != Sharing::Formerly);
+        for Need { volume, path, .. } in self.needs.iter().filter(|_| self.sharing != Sharing::Nothing) {
+            sharing::Copy { volume, path, earlier, is_restored: false }
+                .share(task, &format!("{} of {}", self.disk, self.vm))?;
+        }
+        Ok(Flow::Next)
     }
 
     fn succeed(&self, task: &Running) -> Flow {

@@ -1,5 +1,5 @@
-//! Deletes snapshots early on a full volume: first what restores have kept, then the spare ones of schedules, and last the bases of
-//! backups. Only those that hold space are deleted.
+//! Deletes snapshots early on a full volume: first the spare ones of schedules, and then the bases of backups. Only those that hold
+//! space are deleted. What a restore has kept stays, since it was promised and may be the only copy.
 
 use super::schedule::Plan;
 use super::sets::{self, Inventory, Part};
@@ -79,22 +79,22 @@ fn prune_first(task: &Running, volume: &str, volume_bytes: u64) -> Result<()> {
         |part: &Part| part.label().schedule.as_ref().is_some_and(|name| name.starts_with(SNAPSHOT_MARK));
     let (spare, kept): (Vec<&Part>, Vec<&Part>) =
         here().filter(|part| !is_base(part)).partition(|part| expired.contains(&part.label().id));
-    let (undo, bases) = (here().filter(|part| part.label().is_undo()), here().filter(|part| is_base(part)));
+    let bases = here().filter(|part| is_base(part));
     let is_worth = |part: &Part| -> Result<bool> {
         let others = kept
             .iter()
             .rev()
-            .filter(|other| overlap(part, other) && !(part.label().is_undo() && other.label().is_undo()))
+            .filter(|other| overlap(part, other))
             .take(COMPARISONS_MAX)
             .map(|other| Some(*other));
-        for other in others.chain((is_base(part) || part.label().is_undo()).then_some(None)) {
+        for other in others.chain(is_base(part).then_some(None)) {
             if !holds_more(store, part, other, volume_bytes / WORTH_ONE_IN)? {
                 return Ok(false);
             }
         }
         Ok(true)
     };
-    let candidates = undo.chain(spare.iter().copied().take(CANDIDATES_MAX)).chain(bases.take(CANDIDATES_MAX));
+    let candidates = spare.iter().copied().take(CANDIDATES_MAX).chain(bases.take(CANDIDATES_MAX));
     for part in candidates.filter(|part| !part.snapshot.is_held) {
         if is_worth(part)? && sets::prune(task, &parts, &[part.label().id])? > 0 {
             let text = format!(

@@ -134,7 +134,7 @@ fn extra(name: &str, id: u128, change: impl FnOnce(&mut Label)) -> Snapshot {
 }
 
 #[test]
-fn a_full_volume_loses_what_restores_keep_then_spare_snapshots_then_the_bases_of_backups() {
+fn a_full_volume_loses_spare_snapshots_then_the_bases_of_backups_and_never_an_undo() {
     let leader = leader();
     leader.snapshots.lock()[0].is_held = true;
     leader.snapshots.lock().extend([
@@ -146,9 +146,9 @@ fn a_full_volume_loses_what_restores_keep_then_spare_snapshots_then_the_bases_of
     make_room(&leader, "B", 1000);
     assert_eq!(leader.names().len(), 8, "another volume was full");
     (0..6).for_each(|_| make_room(&leader, "A", 1000));
-    assert_eq!(leader.names(), ["s1", "s4", "received", "manual"]);
+    assert_eq!(leader.names(), ["s1", "s4", "received", "manual", "undo"]);
     let event = |name| format!("snapshot-pruned: snapshot {name} was deleted early, because A is 95 % full");
-    assert_eq!(*leader.events.lock(), ["undo", "s2", "s3", "base"].map(event));
+    assert_eq!(*leader.events.lock(), ["s2", "s3", "base"].map(event));
 }
 
 #[test]
