@@ -4,6 +4,7 @@
 mod networks;
 mod replaced;
 mod site;
+mod space;
 
 pub use replaced::held_writes;
 
@@ -16,7 +17,7 @@ use crate::sites::{custody, map, order};
 use crate::snapshots::sets::{self, Part};
 use crate::snapshots::stamp;
 use crate::snapshots::store::Store;
-use crate::snapshots::undo::{UndoSnapshot, make_room};
+use crate::snapshots::undo::UndoSnapshot;
 use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running, names, paths, templates, usage, volumes};
 use csv_api_client::model::{Problem, ProblemKind, Remedy};
@@ -71,6 +72,9 @@ pub struct RecoverVm {
     /// The most space that each file of a backup needs, by [`SavedFile::original`].
     #[serde(default)]
     bytes: BTreeMap<String, u64>,
+    /// See [`crate::room`].
+    #[serde(default)]
+    needs: Vec<crate::room::Need>,
     #[serde(default)]
     site: site::Site,
 }
@@ -135,6 +139,7 @@ impl RecoverVm {
             renames: Renames::new(),
             undo: None,
             bytes: BTreeMap::new(),
+            needs: Vec::new(),
             site: site::Site::default(),
         }
     }
@@ -228,17 +233,16 @@ impl RecoverVm {
         match &self.source {
             Source::Backup { directory, listed, chain } => {
                 let verified = backups::verify(task, directory, listed, chain.clone(), None)?;
-                for file in
-                    verified.iter().flat_map(|other| &other.manifest).flat_map(|manifest| &manifest.files)
-                {
-                    let sum = self.bytes.entry(file.original.clone()).or_default();
-                    *sum = sum.saturating_add(file.file_bytes).min(file.size_bytes);
-                }
                 let own = verified.iter().find(|other| other.manifest == listed.manifest);
                 let own = own.ok_or_else(|| {
                     Problem::conflict(format!("backup {} was deleted or changed meanwhile", listed.name))
                 })?;
-                own.damage.as_ref().map_or(Ok(Flow::Next), |_| Err(damaged(own)))
+                own.damage.as_ref().map_or(Ok(()), |_| Err(damaged(own)))?;
+                let files = verified
+                    .into_iter()
+                    .filter_map(|other| other.manifest)
+                    .flat_map(|manifest| manifest.files);
+                self.measure(task, &Vec::from_iter(files)).map(|()| Flow::Next)
             }
             Source::Replica { .. } => {
                 for (volume, key) in self.parts() {
@@ -322,6 +326,7 @@ impl RecoverVm {
             self.map_disks(task, &db, &References::of_properties(&self.label.properties));
             self.note_networks(task, &db);
         }
+        self.plan_space(task)?;
         self.undo = survey.plan(
             task,
             (&db, &self.name),
@@ -374,11 +379,7 @@ impl RecoverVm {
     fn copy(&mut self, task: &Running) -> Result<Flow> {
         self.check_users(task)?;
         undo::reserve(task, BTreeMap::new(), self.files.values())?;
-        let mut needed = BTreeMap::<&str, u64>::new();
-        for (original, file) in &self.files {
-            *needed.entry(&file.volume).or_default() += self.bytes.get(original).copied().unwrap_or(0);
-        }
-        needed.into_iter().try_for_each(|(volume, bytes)| make_room(task, volume, bytes))?;
+        self.check_space(task)?;
         for saved in &self.saved {
             let file = &self.files[&saved.original];
             match &self.source {
@@ -390,6 +391,7 @@ impl RecoverVm {
                     };
                     at_length::<()>(task, &format!("restoring {}", file.path), job)
                         .map_err(|problem| staged::explain(file, problem))?;
+                    self.share(task, &saved.original)?;
                 }
                 Source::Replica { key, .. } => {
                     let (volume, key) = (&saved.volume, self.key_of(saved).unwrap_or(key));
@@ -507,6 +509,7 @@ impl RecoverVm {
         crate::backing::record_files(task, &db, backing.iter())?;
         // Ends the reservation, so that the VM can start.
         self.files.clear();
+        self.needs.clear();
         task.note(self.site.loss.clone());
         Ok(if is_failover { Flow::Next } else { Flow::Done })
     }

@@ -5,11 +5,14 @@ use super::{Kind, Step, staged, undo};
 use crate::edits::{self, check_stopped, has_neighbour, is_active, named_group};
 use crate::machine::Flow;
 use crate::pursuit::Pursuit;
+use crate::room::{self, Need};
+use crate::snapshots::store::Store;
 use crate::snapshots::undo::UndoSnapshot;
 use crate::snapshots::vm::{self, Policies};
 use crate::snapshots::{sets, stamp};
+use crate::space::Shared;
 use crate::worker::{SHORT_LIMIT_S, in_helper};
-use crate::{Backend, Result, Running, names, paths, usage};
+use crate::{Backend, Result, Running, names, paths, sharing, usage};
 use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::Remedy;
@@ -34,6 +37,9 @@ pub struct RestoreVm {
     renames: Renames,
     #[serde(default)]
     undo: Option<UndoSnapshot>,
+    /// Of the copies on other volumes than the snapshot; see [`room`].
+    #[serde(default)]
+    needs: Vec<Need>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -60,6 +66,7 @@ impl RestoreVm {
             copies: Vec::new(),
             renames,
             undo: None,
+            needs: Vec::new(),
         };
         db.resources
             .get(name)
@@ -152,12 +159,23 @@ impl RestoreVm {
             },
         ));
         self.label = label;
+        for Relocated { source: (volume, path), file, .. } in
+            self.copies.iter().filter(|copy| copy.source.0 != copy.file.volume)
+        {
+            let bytes = Shared::default().more(Store { node: task, volume }, std::slice::from_ref(path))?;
+            self.needs.push(Need { volume: file.volume.clone(), path: file.temporary.clone(), bytes });
+        }
+        self.check_space(task)?;
         let written = Vec::from_iter(
             self.in_place.paths.keys().chain(self.copies.iter().map(|copy| &copy.file.volume)),
         );
         self.undo = survey.plan(task, (&db, &self.name), placements.values(), written.into_iter())?;
         self.copies.iter().try_for_each(|copy| staged::check(task, &copy.file))?;
         edits::rehearse(&db, &self.definition(&db)?).map(|()| Flow::Next)
+    }
+
+    fn check_space(&self, task: &Running) -> Result<()> {
+        room::check_all(task, &format!("the restore of {}", self.name), &self.needs, None)
     }
 
     /// The reservation refuses open files.
@@ -185,6 +203,7 @@ impl RestoreVm {
 
     fn copy(&mut self, task: &Running) -> Result<Flow> {
         self.check_users(task)?;
+        self.check_space(task)?;
         undo::reserve(task, self.in_place.selections(), self.copies.iter().map(|copy| &copy.file))?;
         for Relocated { source, file, backing, is_definition } in &mut self.copies {
             let job = if *is_definition {
@@ -197,7 +216,10 @@ impl RestoreVm {
                     is_clone: false,
                 })
             } else {
-                staged::fill_from(task, (&source.0, &source.1), file)?;
+                if !staged::fill_from(task, (&source.0, &source.1), file)? {
+                    let (volume, path, earlier) = (&file.volume, &file.temporary, self.label.id);
+                    sharing::Copy { volume, path, earlier, is_restored: true }.share(task, &file.path)?;
+                }
                 backing.clone().map(|backing| VmFilesJob::PinBacking {
                     image: staged::temporary_path(task, file),
                     backing,

@@ -4,11 +4,10 @@
 use super::schedule::{IN_USE_KEY, load};
 use super::sets::{self, Inventory};
 use super::store::{Filter, Store};
-use crate::{Backend, LOOK_EVERY, Result, Running};
+use crate::{Backend, Result, Running};
 use csv_cluster::db::{Claim, ClusterDb, Command};
 use csv_types::snapshot::Request;
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
 pub(crate) const KEPT_DAYS: u64 = 7;
 const DAY_MS: u64 = 86_400_000;
@@ -67,7 +66,7 @@ impl UndoSnapshot {
         inventory
     }
 
-    /// Keeps it from expiring, and from being deleted for its space.
+    /// Keeps it from expiring.
     pub(crate) fn hold(&mut self, task: &Running, db: &ClusterDb) -> Result<()> {
         let inventory = self.inventory(task, db);
         inventory.check_listed(&self.volumes)?;
@@ -100,30 +99,4 @@ impl UndoSnapshot {
         });
         Ok(())
     }
-}
-
-/// Deletes the undo snapshots of a volume, oldest first, until it has room for `bytes` or none is left.
-pub(crate) fn make_room(task: &Running, volume: &str, bytes: u64) -> Result<()> {
-    let store = Store { node: task, volume };
-    if store.room()?.bytes >= bytes {
-        return Ok(());
-    }
-    let mut parts = Inventory::read(task, &*task.node().fresh_db()?, Some(volume), "", false).parts;
-    // A part of a larger one would be useless alone, and the pruning of a full volume deletes all of them.
-    parts.retain(|part| part.label().is_undo() && !part.snapshot.is_held && part.label().volumes.len() == 1);
-    for (id, name) in Vec::<(Uuid, String)>::from_iter(
-        parts.iter().map(|part| (part.label().id, part.label().name.clone())),
-    ) {
-        while store.room()?.is_freeing {
-            task.check_wanted()?;
-            std::thread::sleep(LOOK_EVERY);
-        }
-        if store.room()?.bytes < bytes && sets::prune(task, &parts, &[id])? > 0 {
-            let text =
-                format!("snapshot {name} was deleted early, because a restore needs its space on {volume}");
-            task.note([text.clone()]);
-            task.event("snapshot-pruned", text);
-        }
-    }
-    Ok(())
 }
