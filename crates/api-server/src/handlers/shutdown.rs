@@ -35,6 +35,7 @@ pub(crate) fn begin(call: &Call) -> Result<Change> {
             action,
             db.volumes.values().filter(|volume| volume.want_online),
             is_unmanaged,
+            false,
         )?;
     }
     // No time may be left for a report afterwards.

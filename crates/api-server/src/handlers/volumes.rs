@@ -145,6 +145,7 @@ fn switch(call: &Call, db: &ClusterDb, mut commands: Vec<Command>, online: bool)
                 &format!("take {} offline", volume.directory()),
                 [volume],
                 |_, _| true,
+                true,
             )?;
         }
         commands.extend(volume_contents::recording(call.node(), db, volume));

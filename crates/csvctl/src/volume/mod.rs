@@ -142,7 +142,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long, default_value_t = 120, value_parser = Unit::Seconds.parser::<u64>())]
         timeout_s: u64,
     },
-    /// Take a volume offline on all nodes. Refused while guests run from it.
+    /// Take a volume offline on all nodes. Refused while guests, shares or other resources run from it.
     Offline {
         /// Name of the volume.
         name: String,
