@@ -433,9 +433,11 @@ mod tests {
         let mut bed = bed();
         let mut now = facts(&bed, row(1, "A"));
         assert_eq!(working(&now), [3, 1, 1]);
-        for (status, is_frozen, kind) in
-            [("io-error", false, AlertKind::VmPaused), ("running", true, AlertKind::VmFrozen)]
-        {
+        for (status, is_frozen, kind) in [
+            ("io-error", false, AlertKind::VmPaused),
+            ("hung", false, AlertKind::VmHung),
+            ("running", true, AlertKind::VmFrozen),
+        ] {
             let status =
                 csv_vm::reply::GuestStatus { status: status.into(), is_frozen, ..Default::default() };
             now.guests.insert("vm".into(), Arc::new(status));

@@ -216,6 +216,7 @@ pub(crate) fn vm(
 pub(crate) fn add_status(vm: &mut Vm, machine: &Resource, status: &GuestStatus, role: Role) {
     match Halt::of(machine, status) {
         Some(Halt::Paused(reason)) => (vm.state, vm.reason) = ("paused".to_owned(), reason),
+        Some(Halt::Hung(reason)) => (vm.state, vm.reason) = ("hung".to_owned(), reason),
         Some(Halt::Frozen) => {
             let reason =
                 "its file systems are frozen for a snapshot, until its guest agent confirms the thaw";

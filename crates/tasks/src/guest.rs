@@ -24,6 +24,8 @@ pub fn pending_changes(machine: &Resource, status: &GuestStatus) -> Option<Vec<P
 pub enum Halt {
     /// With the reason.
     Paused(String),
+    /// Its QEMU does no work, for this reason.
+    Hung(String),
     /// It runs, but its writes wait for a thaw.
     Frozen,
     /// It has shut itself down, and is configured to stay off.
@@ -36,6 +38,7 @@ impl Halt {
     pub fn of(machine: &Resource, status: &GuestStatus) -> Option<Halt> {
         let reason = match (status.status.as_str(), status.why.as_deref()) {
             ("off", _) => return may_stay_off(machine).then_some(Halt::ShutDown),
+            ("hung", why) => return Some(Halt::Hung(why.unwrap_or_default().to_owned())),
             ("running", _) if status.is_frozen => return Some(Halt::Frozen),
             ("paused", None | Some("user")) => {
                 format!("paused on request; `csvctl vm control {} resume` resumes it", machine.name)

@@ -289,6 +289,7 @@ pub enum AlertKind {
     GroupFailed,
     ImageDeleted,
     VmStorageOffline,
+    VmHung,
     VolumeStalled,
     VmPaused,
     VmFrozen,

@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 pub struct Vm {
     pub name: String,
     pub group: String,
-    /// running, frozen, paused, starting, stopping, stopped, moving, failed or unknown.
+    /// running, frozen, paused, hung, starting, stopping, stopped, moving, failed or unknown.
     pub state: String,
     pub reason: String,
     pub node: Option<String>,

@@ -21,6 +21,10 @@ pub(super) fn halted_guests(facts: &Facts) -> Vec<Alert> {
                     "Resume it, or fix its storage: a guest that waits for a disk continues by itself.";
                 alert(AlertKind::VmPaused, name, format!("{name} is not running: {why}"), next)
             }
+            Halt::Hung(why) => {
+                let next = "Resume it if a signal has stopped its process. Otherwise the cluster restarts it shortly.";
+                alert(AlertKind::VmHung, name, format!("{name} hangs: {why}"), next)
+            }
             Halt::Frozen => {
                 let next = "They are thawed after the snapshot. If this lasts, check the guest agent.";
                 alert(AlertKind::VmFrozen, name, format!("The file systems of {name} are frozen"), next)

@@ -47,7 +47,7 @@ fn state_words(vm: &Vm) -> String {
 
 /// The guest does not run although its resource is online.
 fn is_halted(vm: &Vm) -> bool {
-    vm.resource_state == "online" && ["paused", "frozen", "off"].contains(&state(vm))
+    vm.resource_state == "online" && ["paused", "frozen", "hung", "off"].contains(&state(vm))
 }
 
 fn doing(vm: &Vm) -> String {
