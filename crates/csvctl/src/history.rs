@@ -86,7 +86,7 @@ fn cells(rates: &VmRates) -> [String; 9] {
 fn warn_of(silent_nodes: &[String]) {
     if !silent_nodes.is_empty() {
         eprintln!(
-            "csvctl: warning: what these nodes have recorded is missing, because they do not respond: {}",
+            "csvctl: warning: what these nodes have recorded may be incomplete, because they do not respond: {}",
             silent_nodes.join(", ")
         );
     }

@@ -17,6 +17,8 @@ pub enum NodeRequest {
     Progress,
     /// Answered with [`crate::history::Reply`], or why the node cannot read its history.
     History { query: crate::history::Query },
+    /// Answered with [`crate::history::CopyReply`], or why the node cannot keep the copy.
+    HistoryCopy { request: crate::history::CopyRequest },
     /// What time is it there? Answered with [`Pong`], at once.
     Ping,
     /// Everything. Answered with [`NodeFacts`].

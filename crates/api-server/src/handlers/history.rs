@@ -8,7 +8,7 @@ use csv_api_client::model::{
     VmSample, VolumeHistory, VolumeSpace,
 };
 use csv_cluster::db::{ClusterDb, Node, Resource};
-use csv_node_tools::history::{DAYS_MAX, Query, Record, Reply, minute_of};
+use csv_node_tools::history::{DAYS_MAX, Query, Record, Reply, combine, minute_of};
 use csv_node_tools::request;
 use csv_tasks::volumes;
 use std::ops::RangeInclusive;
@@ -38,19 +38,17 @@ fn gather(call: &Call, db: &ClusterDb, query: &Query) -> Result<(Reply, Vec<Stri
             call.node().ask(request::History { node: node.id, query: query.clone() }).ok()
         }
     };
-    let (mut all, mut silent) = (Reply::new(), Vec::new());
+    let (mut all, mut silent) = (Vec::new(), Vec::new());
     std::thread::scope(|scope| {
         for (node, thread) in Vec::from_iter(db.nodes.values().map(|node| (node, scope.spawn(|| ask(node)))))
         {
             match thread.join().ok().flatten() {
-                Some(reply) => {
-                    reply.iter().for_each(|(id, series)| all.entry(*id).or_default().merge(series))
-                }
+                Some(reply) => all.push(reply),
                 None => silent.push(node.name.clone()),
             }
         }
     });
-    Ok((all, silent))
+    Ok((combine(all), silent))
 }
 
 fn of(call: &Call, db: &ClusterDb, id: Uuid, period: Period) -> Result<(Timeline, Vec<Record>)> {

@@ -1,4 +1,4 @@
-//! Samples the VMs and volumes that this node owns, for its history and for `/metrics`.
+//! Samples the VMs and volumes that this node owns, and its attached disks, for its history and for `/metrics`.
 
 mod deltas;
 mod marks;
@@ -7,7 +7,7 @@ use crate::guest::Halt;
 use crate::{Backend, names, views};
 use csv_api_client::model::{MarkKind, VmStats};
 use csv_cluster::db::{ClusterDb, Resource};
-use csv_node_tools::history::Record;
+use csv_node_tools::history::{AttachedDisks, Record};
 use csv_node_tools::request::Control;
 use csv_types::NodeId;
 use csv_types::admin::{Answer, Request, VolumeState};
@@ -63,7 +63,7 @@ fn subjects(db: &ClusterDb, me: NodeId) -> BTreeMap<Uuid, Subject> {
 impl Recorder {
     pub(crate) fn run(self: &Arc<Self>, node: &Arc<dyn Backend>) -> ! {
         node.ledger().history.open(&node.config().state_dir);
-        let mut last_event = None;
+        let (mut last_event, mut attached) = (None, BTreeMap::<Uuid, AttachedDisks>::new());
         loop {
             std::thread::sleep(SAMPLE_EVERY);
             let Ok((db, view)) = node.db().and_then(|db| Ok((db, node.view()?))) else { continue };
@@ -76,6 +76,12 @@ impl Recorder {
             }
             last_event = Some(db.events.next.saturating_sub(1));
             self.begin_round(node, &db, view.me);
+            attached.retain(|id, _| db.volumes.values().any(|volume| volume.id.0 == *id));
+            let middle_unix_ms = view.now_unix_ms.saturating_sub(SAMPLE_EVERY.as_secs() * 500);
+            for volume in db.volumes.values() {
+                let record = attached.entry(volume.id.0).or_default().sample(&volume.name, middle_unix_ms);
+                record.into_iter().for_each(|record| self.store(&**node, volume.id.0, record));
+            }
         }
     }
 

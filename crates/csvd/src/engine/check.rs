@@ -70,6 +70,12 @@ pub(crate) async fn answer_node(engine: &Arc<Engine>, request_json: &[u8]) -> Re
             });
             json(serde_json::to_vec(&read.await.map_err(|error| failed(error.to_string()))?))
         }
+        NodeRequest::HistoryCopy { request } => {
+            let kept = tokio::task::spawn_blocking(move || {
+                crate::api::LEDGER.history.keep(&request).map_err(|error| error.to_string())
+            });
+            json(serde_json::to_vec(&kept.await.map_err(|error| failed(error.to_string()))?))
+        }
         NodeRequest::Ping => json(serde_json::to_vec(&Pong { unix_ms: super::unix_ms() })),
         NodeRequest::Group { request } => {
             let request = serde_json::from_value(request)

@@ -39,6 +39,9 @@ pub struct IoCounts {
     pub read_bytes: u64,
     pub writes: u64,
     pub write_bytes: u64,
+    /// The time of all reads together.
+    pub read_ms: u64,
+    pub write_ms: u64,
 }
 
 /// A disk that is attached on this node. Unless said otherwise, methods fail with the device-mapper's errno, which is ENXIO once the
@@ -263,6 +266,8 @@ impl Disk {
             read_bytes: field(2) * SECTOR_BYTES,
             writes: field(4),
             write_bytes: field(6) * SECTOR_BYTES,
+            read_ms: field(3),
+            write_ms: field(7),
         })
     }
 

@@ -69,6 +69,15 @@ impl Record {
         self.values.iter_mut().zip(other.values).for_each(|(sum, more)| *sum += more);
     }
 
+    /// Of two versions of a record, the one to which more was added.
+    pub(super) fn or_newer(&mut self, other: &Record) {
+        let marks = self.marks | other.marks;
+        if other.values.iter().sum::<f64>() >= self.values.iter().sum() {
+            *self = *other;
+        }
+        self.marks = marks;
+    }
+
     #[must_use]
     pub fn unix_ms(&self) -> u64 {
         u64::from(self.minute) * MINUTE_MS

@@ -91,3 +91,64 @@ fn format_1_is_read_also_with_a_damaged_end() {
     assert_eq!((rates.memory_bytes, rates.reads_per_s, rates.write_latency_ms), (10.0, 2.0, Some(12.5)));
     assert_eq!(Vec::from_iter(first.marks()), [MarkKind::Pause]);
 }
+
+/// Returns the size of the largest request.
+fn copy(from: &History, to: &History, extent: Extent, minute: u32) -> usize {
+    let mut largest = 0;
+    let ask = |request| {
+        let sent = serde_json::to_vec(&request).unwrap();
+        largest = largest.max(sent.len());
+        to.keep(&serde_json::from_slice(&sent).unwrap())
+    };
+    from.copy(extent, at(minute).unix_ms(), ask).unwrap();
+    largest
+}
+
+#[test]
+fn a_history_counts_once_and_outlives_its_nodes() {
+    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let nodes = [0, 1, 2].map(|node| opened(dirs[node].path()));
+    let query =
+        Query { ids: vec![VM], minutes: Some(START..=START + 30), step_minutes: 1, peak_of: LoadMetric::Cpu };
+    let steps = |nodes: &[History]| {
+        let reply = |node: &History| serde_json::to_vec(&node.answer(&query).unwrap()).unwrap();
+        let replies = nodes.iter().map(|node| serde_json::from_slice(&reply(node)).unwrap());
+        combine(replies).remove(&VM).unwrap_or_default().steps
+    };
+    for minute in 0..20 {
+        for _ in 0..2 {
+            nodes[0].add(VM, busy(minute, 10.0, 1.0)).unwrap();
+            // The keeper changes, so one of the copies is out of date.
+            copy(&nodes[0], &nodes[if minute < 5 { 2 } else { 1 }], Extent::Recent, minute);
+        }
+    }
+    nodes[0].add(VM, at(15).marked(MarkKind::Backup)).unwrap();
+    copy(&nodes[0], &nodes[1], Extent::Recent, 20);
+    let own = steps(&nodes[..1]);
+    assert_eq!((own.len(), &steps(&nodes), &steps(&nodes[1..])), (20, &own, &own));
+
+    nodes[1].add(VM, busy(19, 40.0, 4.0)).unwrap();
+    let whole = steps(&nodes);
+    assert_eq!(whole[&(START + 19)].rates().unwrap().cpus, 3.0);
+    copy(&nodes[2], &nodes[1], Extent::WithCopies, 20);
+    copy(&nodes[1], &nodes[2], Extent::WithCopies, 20);
+    assert_eq!((&steps(&nodes[1..]), &steps(&nodes[2..])), (&whole, &whole));
+
+    nodes[2].prune_copies(at(DAYS_MAX * 1440).unix_ms()).unwrap();
+    assert_eq!(steps(&nodes[2..]), whole);
+    nodes[2].prune_copies(at((DAYS_MAX + 1) * 1440).unix_ms()).unwrap();
+    assert_eq!(dirs[2].path().join(COPIES).read_dir().unwrap().count(), 0);
+}
+
+#[test]
+fn a_copy_is_sent_in_bounded_requests_and_only_once() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [from, to] = [0, 1].map(|node| opened(dirs[node].path()));
+    let day = Vec::from_iter((0..1440).flat_map(|minute| busy(minute, 60.0, 0.3).encode()));
+    for id in 0..20 {
+        from.opened().unwrap().0.put(START / 1440, Uuid::from_u128(id), 0, &day).unwrap();
+    }
+    assert!((256 << 10..2 << 20).contains(&copy(&from, &to, Extent::Whole, 3 * 1440)));
+    assert!(copy(&from, &to, Extent::Whole, 3 * 1440) < 100);
+    assert!(from.opened().unwrap().0.put(0, VM, u64::MAX, &day).is_err());
+}
