@@ -7,7 +7,7 @@ Summary:        Cluster shared volumes with high availability for VMs and servic
 License:        (MIT OR Apache-2.0) AND GPL-3.0-or-later AND MIT AND MPL-2.0 AND OFL-1.1
 Requires:       samba e2fsprogs xfsprogs fuse3 iproute util-linux systemd pam
 Requires(post): systemd
-Recommends:     ca-certificates tzdata qemu-kvm device-mapper-multipath chrony
+Recommends:     ca-certificates tzdata qemu-kvm samba-client device-mapper-multipath chrony
 Suggests:       swtpm-tools
 Conflicts:      device-mapper-multipath < 0.9.0
 
