@@ -6,6 +6,7 @@ use axum::body::{Body, BodyDataStream, Bytes};
 use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
 use csv_file_helper::files::{Job, NodeOpenFiles, Operation};
+use csv_sys::scope::Scope;
 use csv_types::config::LocalConfig;
 use serde::de::DeserializeOwned;
 use std::io;
@@ -24,10 +25,11 @@ const DOWNLOAD_PIECE_BYTES: usize = 256 << 10;
 /// For each kind of operation, so that neither readers nor long transfers can block the rest.
 const HELPERS_MAX: usize = 16;
 
+static TRANSFERS: Semaphore = Semaphore::const_new(HELPERS_MAX);
+
 fn slots(operation: &Operation) -> &'static Semaphore {
     static LISTINGS: Semaphore = Semaphore::const_new(HELPERS_MAX);
     static SCANS: Semaphore = Semaphore::const_new(HELPERS_MAX);
-    static TRANSFERS: Semaphore = Semaphore::const_new(HELPERS_MAX);
     static CHANGES: Semaphore = Semaphore::const_new(HELPERS_MAX);
     match operation {
         Operation::List { .. }
@@ -50,6 +52,7 @@ fn slots(operation: &Operation) -> &'static Semaphore {
         | Operation::ProxmoxReplica { .. }
         | Operation::Vm(_)
         | Operation::VmDisks(_)
+        | Operation::Family(_)
         | Operation::StartUpload(_)
         | Operation::DiscardUpload { .. } => &CHANGES,
     }
@@ -75,13 +78,19 @@ struct Helper {
 
 impl Helper {
     async fn start(job: &Job) -> Result<(Helper, ChildStdin)> {
-        let slot = slots(&job.operation).try_acquire().map_err(|_| {
+        let slots = slots(&job.operation);
+        let slot = slots.try_acquire().map_err(|_| {
             let detail = format!("this node already runs {HELPERS_MAX} file operations of this kind");
             Problem::new(ProblemKind::Busy, detail, "Try again later, or use another node.")
         })?;
         let line = serde_json::to_string(job).map_err(Problem::internal)? + "\n";
         let failed = |error| Problem::internal(format!("cannot run csvctl file-helper: {error}"));
-        let mut command = Command::new(programs::beside("csvctl"));
+        let csvctl = programs::beside("csvctl");
+        let mut command = if std::ptr::eq(slots, &raw const TRANSFERS) {
+            Scope::Helper("transfer").command(csvctl).into()
+        } else {
+            Command::new(csvctl)
+        };
         command.arg("file-helper").stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().map_err(failed)?;
         let pipes = child.stdin.take().zip(child.stdout.take());

@@ -7,7 +7,7 @@ use csv_sys::{child::Running, proc::Process};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -105,7 +105,7 @@ impl WebServer {
         std::os::unix::fs::chown(&serve.socket, Some(uid), None).map_err(Problem::internal)?;
         let job = Job::Serve(Box::new(serve.clone()));
         let (reader, mut lifeline) = std::io::pipe().map_err(Problem::internal)?;
-        let mut command = Command::new(programs::beside("csv-web"));
+        let mut command = csv_sys::scope::Scope::Helper("web").command(programs::beside("csv-web"));
         command.env_remove("NOTIFY_SOCKET").stdin(reader).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut server = Running::with_stdio(&mut command).map_err(Problem::internal)?;
         drop(command);

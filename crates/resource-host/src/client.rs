@@ -9,6 +9,7 @@ use crate::api::NodeInfo;
 use crate::protocol::{FromHost, LINE_BYTES_MAX, Snapshot, ToHost, VERSION};
 use crate::types::holders::HOST_VARIABLE;
 use csv_sys::proc;
+use csv_sys::scope::Scope;
 use parking_lot::Mutex;
 use rustix::fd::OwnedFd;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -19,7 +20,7 @@ use std::net::Shutdown;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -121,7 +122,8 @@ impl Host {
         remove_socket(&path)?;
         let listener =
             UnixListener::bind(&path).map_err(|e| failed(format!("binding {}", path.display()), e))?;
-        let child = Command::new(program)
+        let child = Scope::ResourceHost(host_name)
+            .command(program)
             .arg(host_name)
             .env(HOST_VARIABLE, host_name)
             .stdin(Stdio::from(OwnedFd::from(listener)))

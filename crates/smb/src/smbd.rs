@@ -15,6 +15,7 @@ use crate::smbd_conf::Layout;
 pub use crate::smbd_config::{SmbdConfig, SmbdError};
 use crate::smbd_setup;
 use crate::strangers::{self, Strangers};
+use csv_sys::scope::Scope;
 use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, pidfd_send_signal};
@@ -24,7 +25,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -177,7 +178,8 @@ impl Drop for Smbd {
 }
 
 fn spawn(layout: &Layout) -> Result<Child, SmbdError> {
-    Command::new("smbd")
+    Scope::Helper("smbd")
+        .command("smbd")
         .args(["--foreground", "--no-process-group"])
         .arg("--configfile")
         .arg(&layout.conf)

@@ -7,4 +7,5 @@ pub mod events;
 pub mod pool;
 pub mod proc;
 pub mod replace;
+pub mod scope;
 pub mod standing;

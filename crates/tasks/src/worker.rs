@@ -9,6 +9,7 @@ use csv_file_helper::files::{Job, Operation};
 use csv_file_helper::replication::LinkJob;
 use csv_resource_host::types::holders::HOST_VARIABLE;
 use csv_sys::child::Running;
+use csv_sys::scope::Scope;
 use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
 use std::process::Command;
@@ -93,9 +94,12 @@ fn supervise_helper<T: DeserializeOwned>(
     // A comparison may wait for hours until the other side has read its copy.
     let is_watched = limit_s == COPY_LIMIT_S
         && !matches!(&operation, Operation::Replication(job) if matches!(**job, LinkJob::Compare { .. }));
+    let is_long = limit_s == COPY_LIMIT_S || limit_s > SHORT_LIMIT_S && !operation.is_query();
     let overdue = overdue(&operation, limit_s);
     let job = Job { mount_dir: node.config().mount_dir.clone(), volume: volume.to_owned(), operation };
-    let mut command = Command::new(programs::beside("csvctl"));
+    let csvctl = programs::beside("csvctl");
+    // A scope would take longer to create than a short job takes, and each one is logged.
+    let mut command = if is_long { Scope::Helper("task").command(csvctl) } else { Command::new(csvctl) };
     command.arg("--config").arg(node.config_path()).arg("file-helper");
     // `node stop` does not wait for the files of a process that has this variable.
     command.env(HOST_VARIABLE, "task");

@@ -86,8 +86,10 @@ pub(crate) fn check(call: &Call) -> Result<Change> {
     call.job(
         Job { title: format!("Check {shown}"), claims, joins: true, ..Job::default() },
         move |api, task| {
+            let csvctl = programs::csvctl(&*api.node);
+            let mut command = csv_sys::scope::Scope::Helper("check").command(csvctl.get_program());
             let report: Value = programs::report(
-                programs::csvctl(&*api.node).args(["volume", "check", &volume]),
+                command.args(csvctl.get_args()).args(["volume", "check", &volume]),
                 CHECK_LIMIT_S,
             )?;
             task.set_result(report);

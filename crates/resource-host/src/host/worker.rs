@@ -234,7 +234,7 @@ impl Worker {
             return public;
         }
         tracing::info!(resource = self.name, "in full: {}", csv_types::input::one_line(&local));
-        format!("{public}; `journalctl -u csvd` on its node has the full text")
+        format!("{public}; `journalctl -t csvd` on its node has the full text")
     }
 
     /// From the resource: its running call gets on.

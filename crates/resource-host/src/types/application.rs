@@ -8,12 +8,13 @@ use crate::processes;
 use csv_sys::child::ended_how;
 use csv_sys::proc;
 use csv_sys::proc::Identity;
+use csv_sys::scope::Scope;
 use parking_lot::Mutex;
 use rustix::fd::OwnedFd;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -24,6 +25,8 @@ const MARK: &str = "CSV_RESOURCE_ID";
 const STOP_TIMEOUT_MS: u64 = 20_000;
 /// Between two looks at what it has started, which cost more than the one at itself.
 const SEE_EVERY: Duration = Duration::from_secs(20);
+/// Between two checks whether a launch is still wanted.
+const CANCEL_EVERY: Duration = Duration::from_millis(100);
 
 /// See the module's text.
 #[derive(Debug)]
@@ -125,8 +128,10 @@ impl Application {
         keep(&self.context, &serde_json::json!({}))?;
         let log = log::open(self.context.node(), &self.spec.name)?;
         let errors = log.try_clone().map_err(Failure::new)?;
-        run.stdin(Stdio::null()).stdout(log).stderr(errors);
+        let (launched, launching) = std::io::pipe().map_err(Failure::new)?;
+        run.stdin(launching).stdout(log).stderr(errors);
         let mut child = run.spawn().map_err(|e| processes::cannot_start("csv-rhs", &e))?;
+        drop(run);
         let pid = i32::try_from(child.id()).map_err(Failure::new)?;
         let identity = Identity::of(pid);
         let Some((identity, pidfd)) = identity.and_then(|identity| Some((identity, identity.hold()?))) else {
@@ -142,7 +147,14 @@ impl Application {
             let _ = child.try_wait();
             return Err(ended.err().unwrap_or(failure));
         }
-        self.watch(identity, pidfd, Some(child))
+        self.watch(identity, pidfd, Some(child))?;
+        // The pipe closes when the launcher becomes the program, or exits.
+        while !proc::poll_one(&launched, CANCEL_EVERY) {
+            if self.context.cancelled() {
+                return Err(Failure::Cancelled);
+            }
+        }
+        Ok(())
     }
 
     /// The output may hold secrets, and every reader sees why a resource has failed.
@@ -166,14 +178,17 @@ impl Application {
             return Err(Failure::NotHere(format!("user {user} does not exist on this node")));
         }
         // What is running, even when it was replaced on disk by an update.
-        let mut run = Command::new("/proc/self/exe");
+        let mut run =
+            Scope::Application(&self.spec.name).command(format!("/proc/{}/exe", std::process::id()));
         run.arg(launch::LAUNCH).args([user, directory]).arg(&program).args(args);
         for (_, value) in self.spec.properties.iter().filter(|(name, _)| name.starts_with("env")) {
             let (name, value) = value.split_once('=').unwrap_or((value, ""));
-            run.env(name, value);
+            run.env(format!("{}{name}", launch::VARIABLE_PREFIX), value);
         }
         let (name, value) = self.mark.split_once('=').unwrap_or((MARK, ""));
-        run.env(name, value).env("CSV_RESOURCE_NAME", &self.spec.name);
+        for (name, value) in [(name, value), ("CSV_RESOURCE_NAME", &self.spec.name)] {
+            run.env(name, value).env_remove(format!("{}{name}", launch::VARIABLE_PREFIX));
+        }
         Ok(run)
     }
 

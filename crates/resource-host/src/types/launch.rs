@@ -7,10 +7,12 @@
 use std::ffi::{CString, OsString};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 /// First argument of csv-rhs.
 pub const LAUNCH: &str = "--launch";
+/// Precedes the names of the program's environment variables, so that one such as `LD_LIBRARY_PATH` does not affect its launchers.
+pub(super) const VARIABLE_PREFIX: &str = "CSV_LAUNCH_";
 
 /// Becomes the program. Returns only when it cannot, with the reason.
 pub fn launch(mut args: impl Iterator<Item = OsString>) -> String {
@@ -24,7 +26,12 @@ pub fn launch(mut args: impl Iterator<Item = OsString>) -> String {
         return e;
     }
     let mut command = Command::new(&program);
-    command.args(args);
+    command.args(args).stdin(Stdio::null());
+    for (carrier, value) in std::env::vars_os() {
+        if let Some(name) = carrier.to_str().and_then(|carrier| carrier.strip_prefix(VARIABLE_PREFIX)) {
+            command.env_remove(&carrier).env(name, value);
+        }
+    }
     if !directory.is_empty() {
         command.current_dir(&directory);
     }

@@ -105,7 +105,6 @@ mod properties;
 pub(crate) mod qcow2;
 mod running;
 mod save;
-mod scope;
 mod screen;
 mod stable;
 mod stamp;

@@ -73,12 +73,24 @@ impl Process {
         // setsid(1) execs without a fork here, so the child's number is QEMU's.
         let mut command = Command::new("setsid");
         let name = place.dir.file_name().unwrap_or_default().to_string_lossy();
-        let scope = super::scope::prefix(&name, user);
-        if let Some(user) = user.filter(|_| scope.is_none()) {
-            command.uid(user.uid).gid(user.gid);
+        let scope = csv_sys::scope::Scope::Vm(&name).prefix();
+        command.args(scope.iter().flatten());
+        match user {
+            // Only root can create the scope.
+            Some(User { uid, gid }) if scope.is_some() => {
+                command.args([
+                    "setpriv",
+                    &format!("--reuid={uid}"),
+                    &format!("--regid={gid}"),
+                    "--clear-groups",
+                ]);
+            }
+            Some(User { uid, gid }) => {
+                command.uid(uid).gid(gid);
+            }
+            None => {}
         }
         command
-            .args(scope.into_iter().flatten())
             .arg(program)
             .args(&line.words)
             .current_dir("/")
