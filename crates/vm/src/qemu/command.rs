@@ -11,7 +11,7 @@ use super::addresses::{Addresses, Kind, SATA_PORTS};
 use super::config::{Config, Serial};
 use super::disk::{Bus, Disk, Format, Layer};
 use super::heartbeat::CHARDEV;
-use super::nic::Link;
+use super::nic::{Link, NO_HOST_TUNNEL};
 use super::preflight::Opened;
 use super::stable;
 use csv_resource_api::api::{Failure, NodeInfo};
@@ -68,6 +68,9 @@ pub(crate) struct Hardware {
     /// The guest was started with vhost-net. One that was not may use features that the kernel lacks, so it never gets it later.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_vhost: bool,
+    /// The guest was started without [`NO_HOST_TUNNEL`]'s features. One that may use them has to keep them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lacks_host_tunnel: bool,
 }
 
 /// Files of a running machine, in the run directory.
@@ -199,7 +202,7 @@ pub(crate) fn arguments(
         args.add(["-qmp", &format!("chardev:{id}")]);
     }
     args.disks(opened.disks);
-    args.cards(opened.taps, opened.vhosts);
+    args.cards(opened.taps, opened.vhosts, hardware.lacks_host_tunnel && opened.knows_host_tunnel);
     args.ports(place, opened.console)?;
     args.seed()?;
     if start != Start::Cold {
@@ -358,7 +361,7 @@ impl Args<'_> {
         Ok(())
     }
 
-    fn cards(&mut self, taps: Vec<OwnedFd>, mut vhosts: Vec<OwnedFd>) {
+    fn cards(&mut self, taps: Vec<OwnedFd>, mut vhosts: Vec<OwnedFd>, disables_host_tunnel: bool) {
         let mut taps = taps.into_iter();
         for (index, nic) in self.config.nics.iter().enumerate() {
             let tap = if matches!(nic.link, Link::Bridge(_)) { taps.next() } else { None };
@@ -374,9 +377,12 @@ impl Args<'_> {
             self.add(["-netdev", &netdev]);
             // No boot from the network, whose program would have to be of one size on all nodes.
             let driver = nic.driver();
+            let features = if disables_host_tunnel && nic.can_use_vhost() { NO_HOST_TUNNEL } else { "" };
             self.add([
                 "-device",
-                &format!("{driver},id=nic{index}-device,netdev=nic{index},mac={mac},romfile={slot}"),
+                &format!(
+                    "{driver},id=nic{index}-device,netdev=nic{index},mac={mac}{features},romfile={slot}"
+                ),
             ]);
         }
     }
@@ -494,6 +500,7 @@ pub(crate) fn hardware(config: &Config) -> Hardware {
         accelerator: accelerator.to_owned(),
         cpu: config.cpu.clone().unwrap_or_else(|| cpu.to_owned()),
         has_vhost: kvm && config.vhost_net && may_use(Path::new(VHOST_DEVICE), true),
+        lacks_host_tunnel: true,
         ..Hardware::default()
     }
 }
@@ -573,6 +580,25 @@ mod tests {
         let mut there = line(&bed, &pairs, "tcg", Start::Incoming).words;
         there.retain(|word| word != "-incoming" && word != "defer");
         assert_eq!(line(&bed, &pairs, "tcg", Start::Cold).words, there);
+    }
+
+    #[test]
+    fn only_a_cold_start_turns_the_tunnel_offload_off() {
+        let bed = Bed::new();
+        let cards = [("nic", "tap,bridge=br0"), ("nic1", "tap,bridge=br0,model=e1000"), ("disk", "/a")];
+        let (config, place) =
+            (Config::read(&properties(&cards)).unwrap(), Place::of(bed.node(), "vm").unwrap());
+        let count = |hardware: &Hardware, knows_host_tunnel| {
+            let _ = std::fs::remove_dir_all(&place.dir);
+            std::fs::create_dir_all(&place.dir).unwrap();
+            let opened = Opened { knows_host_tunnel, ..Opened::default() };
+            let line = arguments(&config, bed.node(), "vm", &place, hardware, Start::Incoming, opened);
+            line.unwrap().words.join(" ").matches(NO_HOST_TUNNEL).count()
+        };
+        let sent: Hardware = serde_json::from_value(json!(hardware(&config))).unwrap();
+        let earlier =
+            serde_json::from_str(r#"{"machine":"pc-q35-10.2","accelerator":"kvm","cpu":"max"}"#).unwrap();
+        assert_eq!([count(&sent, true), count(&sent, false), count(&earlier, true)], [1, 0, 0]);
     }
 
     #[test]

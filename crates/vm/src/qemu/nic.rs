@@ -5,6 +5,7 @@
 #![allow(unsafe_code, reason = "ioctls of the tun driver")]
 
 use super::disk::split_commas;
+use super::process::{User, installed_name};
 use super::stable;
 use crate::bridge;
 use crate::devices::{NIC_MODELS, VLAN_MAX};
@@ -13,7 +14,11 @@ use csv_resource_api::run::Program;
 use nix::libc;
 use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::time::Duration;
+
+const PROBE_LIMIT: Duration = Duration::from_secs(10);
 
 // TUNSETIFF of linux/if_tun.h. It takes a `struct ifreq`, whatever its number says.
 nix::ioctl_write_ptr_bad!(
@@ -111,6 +116,20 @@ impl Nic {
             format!("52:54:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
         })
     }
+}
+
+/// Machine types from 10.2 on offer a virtio card the segmentation of UDP tunnels. The driver in some Linux guests then leaves inner
+/// checksums out, which breaks VXLAN.
+pub(super) const NO_HOST_TUNNEL: &str = ",host_tunnel=off,host_tunnel_csum=off";
+
+/// Whether this QEMU takes [`NO_HOST_TUNNEL`]. One that does not has no such feature. Not cached, since QEMU may be upgraded.
+pub(super) fn knows_host_tunnel(program: &str, user: Option<User>) -> bool {
+    let mut qemu = Command::new(installed_name(program));
+    if let Some(User { uid, gid }) = user {
+        qemu.uid(uid).gid(gid);
+    }
+    csv_sys::child::run(qemu.args(["-device", "virtio-net-pci,help"]), PROBE_LIMIT)
+        .is_ok_and(|output| output.stdout.contains("host_tunnel_csum="))
 }
 
 /// Name of the tap of a card on this node.

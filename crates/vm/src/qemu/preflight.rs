@@ -28,6 +28,8 @@ pub(crate) struct Opened {
     pub(crate) taps: Vec<OwnedFd>,
     /// For the cards that can use vhost-net.
     pub(crate) vhosts: Vec<OwnedFd>,
+    /// See [`super::nic::knows_host_tunnel`].
+    pub(crate) knows_host_tunnel: bool,
 }
 
 /// Can this machine be started on this node? Opens its files. They may be on storage that hangs; `hanging` sees to that.
@@ -67,7 +69,10 @@ pub(crate) fn check(
     if let Some((level, text)) = opened.firmware.as_ref().and_then(|firmware| firmware.created.as_ref()) {
         context.event(*level, text);
     }
-    Ok(Opened { vhosts, ..opened })
+    let knows_host_tunnel = hardware.lacks_host_tunnel
+        && config.nics.iter().any(super::nic::Nic::can_use_vhost)
+        && super::nic::knows_host_tunnel(&config.qemu, user);
+    Ok(Opened { vhosts, knows_host_tunnel, ..opened })
 }
 
 fn open(config: &Config, start: Start, state_dir: &Path, user: Option<User>) -> Result<Opened, Failure> {
@@ -112,6 +117,7 @@ fn open(config: &Config, start: Start, state_dir: &Path, user: Option<User>) -> 
         console,
         taps: Vec::new(),
         vhosts: Vec::new(),
+        knows_host_tunnel: false,
     })
 }
 
