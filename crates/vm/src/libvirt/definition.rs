@@ -39,6 +39,8 @@ pub struct Definition {
     pub(super) tagged_links: Vec<Link>,
     /// The guest may fail a request that takes too long: it has a disk that is not virtio-blk, or is set up for Windows.
     pub(super) has_disk_timeouts: bool,
+    /// See [`has_io_thread`].
+    pub(super) has_io_thread: bool,
 }
 
 impl Definition {
@@ -96,6 +98,7 @@ impl Definition {
             tpm,
             tagged_links,
             has_disk_timeouts,
+            has_io_thread: has_io_thread(text)?,
         })
     }
 }
@@ -119,18 +122,20 @@ pub(crate) fn needs(text: &str) -> Vec<Need> {
     bridges.chain(kvm).chain(machine.map(|name| Need::Machine(name.to_owned()))).collect()
 }
 
+/// With one, QEMU can lose an interrupt when the guest is paused, and the disk hangs.
+pub(super) fn has_io_thread(text: &str) -> Result<bool, String> {
+    Ok(super::xml::without_io_threads(text)? != text)
+}
+
 /// Why a running guest cannot be imported as it is. `live` is its live definition, and `next` that for its next start.
 pub(super) fn import_obstacle(live: &str, next: &str) -> Result<Option<String>, String> {
-    let (live, next) = (super::xml::parse(live)?, super::xml::parse(next)?);
-    let has_thread = |node: Node<'_, '_>| {
-        node.has_tag_name("driver") && (node.has_attribute("iothread") || child(node, "iothreads").is_some())
-    };
-    if live.descendants().chain(next.descendants()).any(has_thread) {
+    if has_io_thread(live)? || has_io_thread(next)? {
         return Ok(Some(
             "a disk or controller has an I/O thread, with which a pause can hang the disk; remove `iothread` from its <driver> \
              with `virsh edit`, and shut the guest down and start it again".to_owned(),
         ));
     }
+    let (live, next) = (super::xml::parse(live)?, super::xml::parse(next)?);
     Ok(match (variables(&live), variables(&next)) {
         (Some(used), stored) if Some(used) != stored => Some(format!(
             "it runs with the UEFI variables in {used}, which its next start would not use; shut it down, copy that file to a \
@@ -310,6 +315,7 @@ mod tests {
         let expected = Definition {
             tagged_links: Vec::new(),
             has_disk_timeouts: true,
+            has_io_thread: false,
             name: "web1".into(),
             uuid: "5f1cda2c-0000-4000-8000-00000000000a".into(),
             memory_mib: 2048,

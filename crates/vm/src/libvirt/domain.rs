@@ -284,8 +284,15 @@ impl Domain {
         let definition = self.definition()?;
         self.check_links(&definition.tagged_links)?;
         let (path, disks) = (self.settings.definition.clone(), definition.disks.clone());
-        let check = move || Ok(live::check_current(&path, &disks));
+        let mount_dir = self.context.node().mount_dir.clone();
+        let check = move || {
+            Ok(super::inodes::check_on_volumes(&mount_dir, &disks)
+                .and_then(|()| live::check_current(&path, &disks)))
+        };
         self.hanging.long(&self.context, "checking the domain's disks", check)?.map_err(Failure::Config)?;
+        if definition.has_io_thread {
+            self.remove_io_threads()?;
+        }
         let tpm_state = self.tpm.load(&definition, &self.settings.definition)?;
         self.put_aside(&definition)?;
         self.tpm.install(&definition.uuid, tpm_state)?;
@@ -296,6 +303,16 @@ impl Domain {
             return Err(explain(failure));
         }
         self.follow_disks_or_warn();
+        Ok(())
+    }
+
+    /// A refusal would keep the guest down after a failover.
+    fn remove_io_threads(&mut self) -> Result<(), Failure> {
+        let (path, mount_dir) = (self.settings.definition.clone(), self.context.node().mount_dir.clone());
+        let remove = move || definition::edit(&path, &mount_dir, true, super::xml::without_io_threads);
+        self.hanging.long(&self.context, "removing `iothread` from the domain's definition", remove)?;
+        let text = "`iothread` was removed from the definition, because a pause can hang a disk that has an I/O thread";
+        self.context.event(EventLevel::Warning, text);
         Ok(())
     }
 

@@ -100,6 +100,7 @@ impl Domain {
         // A failover during the move starts from the definition.
         self.follow_disks()?;
         let here = self.here()?.clone();
+        self.check_migratable(&here)?;
         let sent = Sent { to: to.clone(), was_paused: state.is_paused() };
         self.enter(Here { phase: Phase::Sending, sent: Some(sent), ..here })?;
         let began = Instant::now();
@@ -114,6 +115,25 @@ impl Domain {
                 "libvirt reported a successful migration, but the guest is still on this node",
             )),
         }
+    }
+
+    /// Checks the running guest, which libvirt and renames may have changed since its start.
+    fn check_migratable(&mut self, here: &Here) -> Result<(), Failure> {
+        if super::definition::has_io_thread(&self.virsh.live_definition(&here.uuid)?)
+            .map_err(Failure::Failed)?
+        {
+            return Err(Failure::new(
+                "a disk or controller of the guest has an I/O thread, with which a migration can hang the disk; shut the guest \
+                 down and start it again, which removes the thread",
+            ));
+        }
+        let (mount_dir, qemu) = (self.context.node().mount_dir.clone(), here.qemu);
+        let disks = Vec::from_iter(here.disks.values().map(std::path::PathBuf::from));
+        let check = move || {
+            super::inodes::check_on_volumes(&mount_dir, &disks)?;
+            qemu.map_or(Ok(()), |qemu| super::inodes::check_open_in(qemu.pid, &mount_dir, &disks))
+        };
+        self.hanging.long(&self.context, "checking the domain's disks", check)
     }
 
     /// Finds out what became of a transfer, and has a guest that is here go on. libvirt has said that it is over when

@@ -184,6 +184,17 @@ pub(super) fn with_optional_cds(text: &str) -> Result<String, String> {
     Ok(edits.apply(text))
 }
 
+/// Gives all disks and controllers to QEMU's main loop. The guest does not see the difference.
+pub(super) fn without_io_threads(text: &str) -> Result<String, String> {
+    let (document, mut edits) = (parse(text)?, Edits::default());
+    for driver in document.descendants().filter(|node| node.has_tag_name("driver")) {
+        let single = driver.attribute_node("iothread").map(|thread| thread.range());
+        let several = child(driver, "iothreads").map(|threads| threads.range());
+        single.into_iter().chain(several).for_each(|range| edits.replace(range, ""));
+    }
+    Ok(edits.apply(text))
+}
+
 /// The element of a new disk, or of a new CD drive.
 pub(super) fn new_disk(name: &str, path: Option<&Path>, bus: &str, is_cd: bool) -> String {
     let format = if path.is_some_and(is_named_qcow2) { "qcow2" } else { "raw" };
@@ -323,6 +334,18 @@ mod tests {
         let text = changed(DOMAIN, &change).unwrap();
         assert_eq!(changed(&text, &change).unwrap(), text, "a change can be repeated");
         (text.clone(), devices(&text).unwrap())
+    }
+
+    #[test]
+    fn io_threads_are_taken_from_disks_and_controllers() {
+        let domain = |one: &str, several: &str| {
+            format!(
+                "<domain><iothreads>2</iothreads><devices><controller><driver {one} queues='2'/></controller>\
+                 <disk><driver name='qemu'>{several}</driver></disk></devices></domain>"
+            )
+        };
+        let threaded = domain("iothread='1'", "<iothreads><iothread id='2'/></iothreads>");
+        assert_eq!(without_io_threads(&threaded), Ok(domain("", "")));
     }
 
     #[test]

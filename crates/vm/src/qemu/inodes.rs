@@ -24,11 +24,15 @@ pub(crate) fn of(mount_dir: &Path, opened: &[Vec<Layer>]) -> Inodes {
 pub(crate) fn check_same(source: &Inodes, target: &Inodes) -> Result<(), Failure> {
     match source.iter().find(|(path, inode)| target.get(*path).is_some_and(|here| here != *inode)) {
         None => Ok(()),
-        Some((path, _)) => Err(Failure::NotHere(format!(
-            "the image {path} was replaced while the guest was running, so a migration would switch the guest to another \
-             disk; put the original file back, or copy the data out from inside the guest and restart the VM"
-        ))),
+        Some((path, _)) => Err(Failure::NotHere(was_replaced(path))),
     }
+}
+
+pub(crate) fn was_replaced(path: &str) -> String {
+    format!(
+        "the image {path} was replaced while the guest was running, so a migration would switch the guest to another \
+         disk; put the original file back, or copy the data out from inside the guest and restart the VM"
+    )
 }
 
 #[cfg(test)]
