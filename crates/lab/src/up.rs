@@ -36,9 +36,9 @@ pub struct UpArgs {
     /// Size of the LUN.
     #[arg(long, default_value = "8G", value_parser = lun::parse_size)]
     size: u64,
-    /// File system of the volume.
-    #[arg(long, default_value = "xfs", value_parser = ["ext4", "xfs"])]
-    fs: String,
+    /// File system of the volume [default: xfs, or ext4 if the LUN is too small for XFS].
+    #[arg(long, value_parser = ["ext4", "xfs"])]
+    fs: Option<String>,
     /// Keep zeroed XFS blocks ready for first writes, as in `csvctl volume create`.
     #[arg(long)]
     xfs_exchange: bool,
@@ -226,7 +226,7 @@ fn prepare(lock: &RegistryLock, mut lab: Lab, args: &UpArgs, progress: &Progress
     for (name, (bytes, _)) in lab.disks.iter().zip(&args.disks) {
         lun::create_image(&lab.disk_image(name), *bytes)?;
     }
-    progress.set_message(format!("creating {} on the LUN", args.fs));
+    progress.set_message("formatting the LUN");
     // Through a device of its own, so that no node's device has seen the LUN before the volume was on it.
     let device = lun::attach(&lab.lun_image())?;
     let created = create_volume(&lab, &device, args);
@@ -247,7 +247,8 @@ fn prepare(lock: &RegistryLock, mut lab: Lab, args: &UpArgs, progress: &Progress
 fn create_volume(lab: &Lab, device: &Path, args: &UpArgs) -> anyhow::Result<()> {
     let mut command = Command::new(std::env::current_exe().context("cannot find csvctl's own path")?);
     command
-        .args(["volume", "create", "--name", &lab.volume, "--fs", &args.fs, "--reflink"])
+        .args(["volume", "create", "--name", &lab.volume, "--reflink"])
+        .args(args.fs.iter().flat_map(|fs| ["--fs", fs]))
         .args(args.xfs_exchange.then_some("--xfs-exchange"))
         .args(["--cluster-id", &lab.cluster_id.to_string(), "--lun"])
         .arg(device);
