@@ -28,6 +28,10 @@ pub(crate) fn parse<B: DeserializeOwned>(body: &[u8]) -> Result<B> {
 pub(crate) fn read<B: DeserializeOwned>(fields: Map<String, Value>) -> Result<B> {
     serde_path_to_error::deserialize(Value::from(fields)).map_err(|error| {
         let why = error.inner().to_string();
+        let is_secret = csv_types::hidden::is_secret(&error.path().to_string());
+        if let Some((_, expected)) = why.rsplit_once(", expected ").filter(|_| is_secret) {
+            return Problem::invalid(format!("{}: expected {expected}", error.path()));
+        }
         let plain = |(found, expected): (&str, &str)| {
             let (_, words) = EXPECTED.iter().find(|(of, _)| *of == expected)?;
             Some(format!("expected {words}, not {}", found.split_once(": ")?.1))
@@ -50,6 +54,7 @@ mod tests {
             detail(r#"{"port": -1}"#),
             "port: expected a whole number from 0 to 65535, not integer `-1`"
         );
+        assert_eq!(detail(r#"{"oidc": {"client_secret": 4711}}"#), "oidc.client_secret: expected a string");
         assert!(detail(r#"{"session_s": "soon"}"#).starts_with("session_s: "));
         assert!(detail(r#"{"oidc": {"issuer": "x"}}"#).starts_with("oidc: missing field"));
     }

@@ -1,15 +1,19 @@
 //! Removes the values of hidden properties from a resource's messages, which readers, dumps and alert recipients all get.
 //!
-//! Programs quote their arguments in errors, whole or in parts. A value that a program has encoded or changed is not recognised.
+//! Programs quote their arguments in errors, whole or in parts. A secret is also recognised when it is escaped or split into lines,
+//! but not in any other encoding.
 
 use crate::api::Spec;
 use csv_types::hidden::{NOT_SHOWN, is_free_text, is_secret_property, variable};
+use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 
 /// A running resource quotes the values that it was started with, so earlier ones are kept too, up to this many parts.
 const PARTS_MAX: usize = 4096;
 /// A shorter part of free text is too common in messages, and too short for a password.
 const PART_BYTES_MIN: usize = 4;
+/// Further words in the name of a value that is kept out of the node's log too. Unlike a secret property, it may be something else.
+const CREDENTIALS: [&str; 6] = ["token", "passphrase", "apikey", "api_key", "access_key", "credential"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Part {
@@ -40,15 +44,48 @@ impl Mask {
         if spec.kind != "Test" || spec.library.is_some() {
             self.learn(&spec.kind, &spec.properties);
         }
+        // Scripts and libraries get the properties of their dependencies.
+        for (name, value) in spec.depends_on.iter().flat_map(|dependency| &dependency.properties) {
+            self.learn_secrets(name, value);
+        }
+    }
+
+    /// The passwords among the arguments of a verb.
+    pub(crate) fn learn_arguments(&mut self, arguments: &Value) {
+        for (name, value) in arguments.as_object().into_iter().flatten() {
+            match value.as_str() {
+                Some(text) => _ = self.learn_secrets(name, text),
+                None => self.learn_arguments(value),
+            }
+        }
+    }
+
+    /// True if the whole value is a secret. Otherwise it may still have a password in a URL.
+    fn learn_secrets(&mut self, name: &str, whole: &str) -> bool {
+        let (own_name, value) = variable(name, whole).unwrap_or((name, whole));
+        let (own_name, value) = (own_name.to_lowercase(), value.trim());
+        let is_credential =
+            CREDENTIALS.iter().any(|word| own_name.ends_with(word)) && value.len() >= PART_BYTES_MIN;
+        let is_secret = is_credential || is_secret_property(name, whole);
+        for secret in is_secret.then_some(value).into_iter().chain(url_passwords(value)) {
+            let lines = secret.lines().map(str::trim).filter(|line| line.len() >= PART_BYTES_MIN);
+            let escaped = [format!("{secret:?}"), Value::from(secret).to_string()];
+            let escaped = escaped.iter().map(|quoted| &quoted[1..quoted.len() - 1]);
+            for text in lines.chain(escaped).chain([secret]) {
+                self.add(Part { text: text.to_owned(), is_secret: true });
+            }
+        }
+        is_secret
     }
 
     /// A systemd unit's name stays visible, like the program of a command.
     fn learn(&mut self, kind: &str, properties: &BTreeMap<String, String>) {
         for (name, whole) in properties {
             let value = variable(name, whole).map_or(whole.as_str(), |(_, value)| value).trim();
-            if is_secret_property(name, whole) {
-                self.add(Part { text: value.to_owned(), is_secret: true });
-            } else if is_free_text(kind, name) && (kind, name.as_str()) != ("GenericService", "unit") {
+            if !self.learn_secrets(name, whole)
+                && is_free_text(kind, name)
+                && (kind, name.as_str()) != ("GenericService", "unit")
+            {
                 for text in parts_of(value, name == "command") {
                     self.add(Part { text, is_secret: false });
                 }
@@ -67,10 +104,39 @@ impl Mask {
         replace(text, self.parts.iter())
     }
 
+    /// Masks the reasons in the reply to a verb, such as the last words of a QEMU in its status.
+    pub(crate) fn public_reply(&self, mut reply: Value) -> Value {
+        for field in ["why", "last_failure"] {
+            if let Some(Value::String(text)) = reply.get_mut(field) {
+                *text = self.public(text);
+            }
+        }
+        reply
+    }
+
     /// `text` for the node's log, which keeps the free text.
     pub(crate) fn local(&self, text: &str) -> String {
         replace(text, self.parts.iter().filter(|part| part.is_secret))
     }
+}
+
+/// Masks the reason for which properties are refused. It becomes the failure text of a task, which every reader sees.
+#[must_use]
+pub fn public_refusal(kind: &str, properties: &BTreeMap<String, String>, why: &str) -> String {
+    // The errors about cloud-init's files quote no value, but have many words in common with the files.
+    let mut quotable = properties.clone();
+    quotable.retain(|name, _| !name.starts_with("cloud_"));
+    let mut mask = Mask::default();
+    mask.learn(kind, &quotable);
+    mask.public(why)
+}
+
+/// Each `PASSWORD` of `scheme://user:PASSWORD@host`.
+fn url_passwords(text: &str) -> impl Iterator<Item = &str> {
+    text.split("://").skip(1).filter_map(|rest| {
+        let authority = rest.split(|c: char| c == '/' || c.is_whitespace()).next()?;
+        Some(authority.rsplit_once('@')?.0.split_once(':')?.1)
+    })
 }
 
 /// The pieces in which a program may quote `value`. The program of a command is not hidden, since most errors are about it.
@@ -158,6 +224,31 @@ mod tests {
         ] {
             assert_eq!(mask(kind, &[property]).public(said), shown.replace('#', NOT_SHOWN));
         }
+    }
+
+    #[test]
+    fn a_secret_stays_out_of_the_log_in_every_form_that_messages_have() {
+        for (property, said) in [
+            (("password", r#"Hun"ter\2"#), r#"Hun\"ter\\2"#),
+            (("secret", "Hunter2\nsecond line"), "Hunter2"),
+            (("env", "VAULT_TOKEN=Hunter2"), "Hunter2"),
+            (("migration_uri", "qemu+ssh://root:Hunter2@NODE/system"), "Hunter2"),
+        ] {
+            assert_eq!(mask("LibvirtDomain", &[property]).local(said), NOT_SHOWN, "{property:?}");
+        }
+    }
+
+    #[test]
+    fn verbs_and_refusals_quote_no_secret() {
+        let mut mask = mask("VirtualMachine", &[("extra_args", "-object secret,data=Hunter2")]);
+        mask.learn_arguments(&serde_json::json!({ "user": "anna", "login": { "password": "Swordfish" } }));
+        let status = |why: &str| serde_json::json!({ "status": "ended", "why": why, "last_failure": why });
+        let shown = format!("anna: {NOT_SHOWN}, {NOT_SHOWN}");
+        assert_eq!(mask.public_reply(status("anna: Hunter2, Swordfish")), status(&shown));
+
+        let given = properties(&[("vnc_password", "Hunter2"), ("cloud_user_data", "#cloud-config")]);
+        let refusal = public_refusal("VirtualMachine", &given, "#cloud-config: \"Hunter2\"");
+        assert_eq!(refusal, format!("#cloud-config: \"{NOT_SHOWN}\""));
     }
 
     #[test]

@@ -45,6 +45,7 @@ use worker::Worker;
 
 pub(crate) use csv_resource_api::file_name;
 pub use csv_resource_api::state_file;
+pub use mask::public_refusal;
 
 /// For telling what is still to be said before the host ends.
 const END_LIMIT: Duration = Duration::from_secs(1);

@@ -9,6 +9,7 @@ use crate::engine::Engine;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{ClusterDb, Command, LibraryType};
 use csv_resource_host::api::{Form, Property, TypeInfo, address_with_prefix, check_properties};
+use csv_resource_host::host::public_refusal;
 use csv_resource_host::types;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -175,6 +176,7 @@ pub(crate) async fn check_resource(engine: &Arc<Engine>, command: &Command) -> R
         let library = db.types.get(&kind).map(of_library);
         (kind, properties, library)
     };
+    let told = |checked| told(&kind, &properties, checked);
     if let Some(info) = library {
         return told(check_properties(&info, &properties).map_or_else(Checked::Wrong, |()| Checked::Good));
     }
@@ -199,10 +201,10 @@ pub(crate) async fn check_resource(engine: &Arc<Engine>, command: &Command) -> R
     bail!("{why}")
 }
 
-fn told(checked: Checked) -> Result<()> {
+fn told(kind: &str, properties: &BTreeMap<String, String>, checked: Checked) -> Result<()> {
     match checked {
         Checked::Good => Ok(()),
-        Checked::Wrong(wrong) => bail!("{}", wrong.join("; ")),
+        Checked::Wrong(wrong) => bail!("{}", public_refusal(kind, properties, &wrong.join("; "))),
         Checked::NotHere(why) => bail!("{why}"),
     }
 }

@@ -88,9 +88,12 @@ impl Thread {
             Kind::IsAlive => self.is_alive_now(resource, asked),
             Kind::Control { verb, arguments } => {
                 let spec = self.worker.inner.lock().spec.clone();
+                self.worker.mask.lock().learn_arguments(&arguments);
                 let answer = self.enter(|| {
                     resource.before_verb(&verb, &spec)?;
-                    resource.control(&verb, &arguments)
+                    resource
+                        .control(&verb, &arguments)
+                        .map(|reply| self.worker.mask.lock().public_reply(reply))
                 });
                 if let Err(Broken { failure, panicked: true }) = &answer {
                     self.fail_if_online(failure);
