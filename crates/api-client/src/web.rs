@@ -20,6 +20,23 @@ pub enum Job {
         url: String,
         notice: Notice,
     },
+    /// It prints a [`Refreshed`], or fails if the provider gives no verdict.
+    Refresh {
+        provider: Oidc,
+        refresh_token: String,
+    },
+}
+
+/// What a provider of OpenID Connect reports about a sign-in now.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Refreshed {
+    Valid {
+        /// Replaces the one that was used.
+        refresh_token: Option<String>,
+        /// `None` if the provider has sent no ID token.
+        groups: Option<Vec<String>>,
+    },
+    Refused,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

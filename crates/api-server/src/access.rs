@@ -4,6 +4,7 @@
 //! A session is its own record, signed with a key that all nodes have: it counts on each of them, and can begin while there is no
 //! majority. Its role follows from its groups at each request. Of a program's token the database has the hash.
 
+use crate::provider_sessions::{self, Grant, ProviderSessions};
 use crate::web::Settings;
 use crate::{Backend, Result, programs, unix_ms};
 use base64::Engine as _;
@@ -68,6 +69,7 @@ pub(crate) struct Access {
     accounts: Mutex<BTreeMap<String, (Instant, Account)>>,
     /// The sessions that have begun here with a password, oldest first.
     begun: Mutex<VecDeque<Signed>>,
+    of_provider: ProviderSessions,
 }
 
 impl Access {
@@ -87,8 +89,7 @@ impl Access {
             let settings = Settings::of(node);
             let signed = verified(&key(&db, &settings), bearer)
                 .ok_or_else(|| Problem::not_signed_in("no user is signed in"))?;
-            let has_ended = self.ended.lock().contains_key(&signed.id)
-                || values(&db, ENDED_KEY).any(|ids| ids.contains(&signed.id));
+            let has_ended = self.ended.lock().contains_key(&signed.id) || has_ended(&db, &signed.id);
             let role =
                 (!has_ended).then(|| role_of(&settings, &self.present_groups(node, &signed))).flatten();
             let role = role.ok_or_else(|| Problem::not_signed_in("the session has ended"))?;
@@ -137,9 +138,28 @@ impl Access {
         self.begun.lock().retain(|signed| signed.expires_unix_ms > unix_ms());
         let begun = self.begun.lock().clone();
         for signed in begun.iter().filter(|signed| self.present_groups(node, signed).is_empty()) {
-            if self.end(node, signed.clone()).is_ok() {
+            if self.end(node, &signed.id, signed.expires_unix_ms).is_ok() {
                 self.begun.lock().retain(|other| other.id != signed.id);
             }
+        }
+    }
+
+    /// Ends, on all nodes, the sessions that have begun here and that the provider no longer confirms.
+    pub(crate) fn confirm_with_provider(&self, node: &dyn Backend) {
+        // Without a database, the provider would seem to be removed.
+        let Ok(db) = node.db() else { return };
+        let (provider, config) = (Settings::stored(&db).oidc, node.config());
+        let open = self.of_provider.edit(config, |all| {
+            all.retain(|id, _| !has_ended(&db, id));
+            all.clone()
+        });
+        drop(db);
+        for (id, grant) in open.unwrap_or_default() {
+            let refresh_token = grant.confirm(provider.as_ref(), provider_sessions::refresh);
+            if refresh_token.is_none() {
+                let _repeated_while_listed = self.end(node, &id, grant.expires_unix_ms);
+            }
+            self.of_provider.edit(config, |all| all.insert(id, Grant { refresh_token, ..grant }));
         }
     }
 
@@ -148,10 +168,10 @@ impl Access {
         let Some(signed) = verified(&key(&*node.db()?, &Settings::of(node)), bearer) else {
             return Ok(false);
         };
-        self.end(node, signed)
+        self.end(node, &signed.id, signed.expires_unix_ms)
     }
 
-    fn end(&self, node: &dyn Backend, signed: Signed) -> Result<bool> {
+    fn end(&self, node: &dyn Backend, id: &str, expires_unix_ms: u64) -> Result<bool> {
         let own = format!("{ENDED_KEY}{}", node.config().node);
         let mut ended = self.ended.lock();
         ended.extend(node.load::<Ended>(&own).unwrap_or_default());
@@ -163,7 +183,7 @@ impl Access {
                 "The session will expire automatically.",
             ));
         }
-        ended.insert(signed.id, signed.expires_unix_ms);
+        ended.insert(id.to_owned(), expires_unix_ms);
         drop(ended);
         node.fresh_db()?;
         let all = self.ended.lock().clone();
@@ -200,7 +220,7 @@ pub(crate) fn sign_in(access: &Access, node: &dyn Backend, proof: &SignIn, from:
             })?;
             (user.clone(), groups)
         }
-        SignIn::Provider { user, groups } if settings.oidc.is_some() => (
+        SignIn::Provider { user, groups, .. } if settings.oidc.is_some() => (
             format!("oidc:{}", user.escape_debug()),
             groups.iter().map(|group| format!("oidc:{group}")).collect(),
         ),
@@ -219,9 +239,25 @@ pub(crate) fn sign_in(access: &Access, node: &dyn Backend, proof: &SignIn, from:
     let expires_unix_ms = unix_ms() + u64::from(settings.session_s) * 1000;
     let checked =
         matches!(proof, SignIn::Password { .. }).then(|| (node.config().node.clone(), from.to_owned()));
-    let signed =
+    let mut signed =
         Signed { id: uuid::Uuid::new_v4().simple().to_string(), user, groups, expires_unix_ms, checked };
-    if signed.checked.is_some() {
+    if let (SignIn::Provider { refresh_token, expires_unix_ms: of_token, .. }, Some(provider)) =
+        (proof, &settings.oidc)
+    {
+        let grant = Grant {
+            issuer: provider.issuer.clone(),
+            refresh_token: refresh_token.clone(),
+            groups: signed
+                .groups
+                .iter()
+                .filter_map(|group| Some(group.strip_prefix("oidc:")?.to_owned()))
+                .collect(),
+            expires_unix_ms,
+        };
+        if refresh_token.is_none() || !access.of_provider.add(node.config(), &signed.id, grant) {
+            signed.expires_unix_ms = of_token.map_or(expires_unix_ms, |end| end.min(expires_unix_ms));
+        }
+    } else {
         access.accounts.lock().remove(&signed.user);
         let mut begun = access.begun.lock();
         begun.push_back(signed.clone());
@@ -245,6 +281,10 @@ fn verified(key: &hmac::Key, bearer: &str) -> Option<Signed> {
     let record = BASE64.decode(record).ok()?;
     hmac::verify(key, &record, &BASE64.decode(tag).ok()?).ok()?;
     serde_json::from_slice(&record).ok()
+}
+
+fn has_ended(db: &ClusterDb, session: &str) -> bool {
+    values(db, ENDED_KEY).any(|ids| ids.contains(session))
 }
 
 fn role_of(settings: &Settings, groups: &[String]) -> Option<Role> {

@@ -25,6 +25,7 @@ mod new_vm;
 mod notify;
 mod openapi;
 mod ports;
+mod provider_sessions;
 mod recipients;
 mod recorder;
 #[cfg(test)]

@@ -73,6 +73,12 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
             api.access.end_orphaned(&*api.node);
         }
     })?;
+    spawn("api-provider", &api, |api| {
+        loop {
+            std::thread::sleep(crate::provider_sessions::CONFIRM_EVERY);
+            api.access.confirm_with_provider(&*api.node);
+        }
+    })?;
     spawn("api-backing", &api, |api| csv_tasks::backing::watch(&*api.node))?;
     spawn("api-hardware", &api, |api| crate::new_vm::record_hardware(api))?;
     spawn("api-proxmox", &api, |api| csv_tasks::proxmox::record(&*api.node))?;

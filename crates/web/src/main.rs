@@ -29,6 +29,11 @@ fn run() -> anyhow::Result<()> {
         Job::Serve(job) => serve(*job),
         Job::Mail { mail, notice } => give_up_root().and_then(|()| outbound::mail(&mail, &notice)),
         Job::Webhook { url, notice } => give_up_root().and_then(|()| outbound::webhook(&url, &notice)),
+        Job::Refresh { provider, refresh_token } => {
+            give_up_root()?;
+            println!("{}", serde_json::to_string(&oidc::refresh(&provider, &refresh_token)?)?);
+            Ok(())
+        }
     }
 }
 

@@ -5,9 +5,11 @@ use crate::outbound::agent;
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
 use csv_api_client::model::{Oidc, SignIn};
+use csv_api_client::web::Refreshed;
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use serde_json::Value;
+use std::time::Duration;
 
 /// OpenID Connect Discovery 1.0, section 3.
 #[derive(Deserialize)]
@@ -27,7 +29,21 @@ pub(crate) const RETRY_SUFFIX: &str = "~groups";
 
 #[derive(Deserialize)]
 struct Tokens {
-    id_token: String,
+    id_token: Option<String>,
+    refresh_token: Option<String>,
+}
+
+impl Tokens {
+    /// The parser's error could quote a token.
+    fn parse(reply: &[u8]) -> Result<Tokens> {
+        serde_json::from_slice(reply).ok().context("the reply of its token endpoint is malformed")
+    }
+
+    fn claims(&self) -> Result<Option<Value>> {
+        let Some(id_token) = &self.id_token else { return Ok(None) };
+        let claims = BASE64.decode(id_token.split('.').nth(1).context("its ID token has no claims")?)?;
+        Ok(Some(serde_json::from_slice(&claims)?))
+    }
 }
 
 pub(crate) fn new_secret() -> Result<String> {
@@ -44,6 +60,46 @@ fn discover(provider: &Oidc) -> Result<(ureq::Agent, Metadata)> {
     ensure!(metadata.issuer.trim_end_matches('/') == issuer, "it reports its issuer as {}", metadata.issuer);
     ensure!(metadata.token_endpoint.starts_with("https://"), "its token endpoint does not use TLS");
     Ok((agent, metadata))
+}
+
+fn token_request(
+    agent: &ureq::Agent,
+    metadata: &Metadata,
+    provider: &Oidc,
+) -> ureq::RequestBuilder<ureq::typestate::WithBody> {
+    let client = [&provider.client_id, &provider.client_secret]
+        .map(|part| url::form_urlencoded::byte_serialize(part.as_bytes()).collect::<String>());
+    agent
+        .post(&metadata.token_endpoint)
+        .header("authorization", format!("Basic {}", BASE64_STANDARD.encode(client.join(":"))))
+}
+
+/// Queries whether a sign-in still holds (section 12).
+pub(crate) fn refresh(provider: &Oidc, refresh_token: &str) -> Result<Refreshed> {
+    let (agent, metadata) = discover(provider)?;
+    let request = token_request(&agent, &metadata, provider).config().http_status_as_error(false).build();
+    let mut reply = request.send_form([("grant_type", "refresh_token"), ("refresh_token", refresh_token)])?;
+    refreshed(provider, reply.status().as_u16(), &reply.body_mut().read_to_vec()?)
+}
+
+/// Providers differ in the status and the error code of a refusal (RFC 6749, section 5.2). A proxy's error page has no such code.
+fn refreshed(provider: &Oidc, status: u16, reply: &[u8]) -> Result<Refreshed> {
+    if status == 200 {
+        let tokens = Tokens::parse(reply)?;
+        let groups = tokens.claims()?.map(|claims| groups(provider, &claims));
+        return Ok(Refreshed::Valid { refresh_token: tokens.refresh_token, groups });
+    }
+    let reply: Value = serde_json::from_slice(reply).unwrap_or_default();
+    let is_final = |code| !["server_error", "temporarily_unavailable"].contains(&code);
+    ensure!(
+        [400, 401, 403].contains(&status) && reply["error"].as_str().is_some_and(is_final),
+        "its token endpoint returned status {status}"
+    );
+    Ok(Refreshed::Refused)
+}
+
+fn groups(provider: &Oidc, claims: &Value) -> Vec<String> {
+    texts(&claims[provider.groups_claim.as_deref().unwrap_or("groups")])
 }
 
 /// One sign-in. All of it follows from a secret that the browser keeps, so any node can finish it, and none remembers it.
@@ -111,26 +167,23 @@ impl Attempt {
     /// Who has come back with that code. `None` if the sign-in must be repeated with [`RETRY_SUFFIX`].
     pub(crate) fn finish(&self, provider: &Oidc, code: &str) -> Result<Option<SignIn>> {
         let (agent, metadata) = discover(provider)?;
-        let client = [&provider.client_id, &provider.client_secret]
-            .map(|part| url::form_urlencoded::byte_serialize(part.as_bytes()).collect::<String>());
-        let request = agent
-            .post(&metadata.token_endpoint)
-            .header("authorization", format!("Basic {}", BASE64_STANDARD.encode(client.join(":"))));
         let form = [
             ("grant_type", "authorization_code"),
             ("code", code),
             ("redirect_uri", &self.redirect_uri),
             ("code_verifier", &self.verifier),
         ];
-        let Tokens { id_token } =
-            serde_json::from_slice(&request.send_form(form)?.body_mut().read_to_vec()?)?;
-        let claims = BASE64.decode(id_token.split('.').nth(1).context("its ID token has no claims")?)?;
-        let who = self.check(
+        let reply = token_request(&agent, &metadata, provider).send_form(form)?.body_mut().read_to_vec()?;
+        let tokens = Tokens::parse(&reply)?;
+        let mut who = self.check(
             provider,
             &metadata.issuer,
-            &serde_json::from_slice(&claims)?,
+            &tokens.claims()?.context("it has sent no ID token")?,
             std::time::UNIX_EPOCH.elapsed()?.as_secs_f64(),
         )?;
+        if let SignIn::Provider { refresh_token, .. } = &mut who {
+            *refresh_token = tokens.refresh_token;
+        }
         Ok((!self.needs_retry(provider, &metadata, &who)).then_some(who))
     }
 
@@ -151,7 +204,11 @@ impl Attempt {
             .context("its ID token names no user")?;
         Ok(SignIn::Provider {
             user: user.to_owned(),
-            groups: texts(&claims[provider.groups_claim.as_deref().unwrap_or("groups")]),
+            groups: groups(provider, claims),
+            refresh_token: None,
+            expires_unix_ms: claims["exp"]
+                .as_f64()
+                .and_then(|unix_s| Duration::try_from_secs_f64(unix_s).ok()?.as_millis().try_into().ok()),
         })
     }
 }
@@ -196,7 +253,12 @@ mod tests {
     #[test]
     fn a_token_without_groups_is_retried_once_with_the_unlisted_scope() {
         let (provider, metadata) = (Oidc::default(), metadata(&json!(["openid"])));
-        let who = |groups: Vec<String>| SignIn::Provider { user: "ann".into(), groups };
+        let who = |groups: Vec<String>| SignIn::Provider {
+            user: "ann".into(),
+            groups,
+            refresh_token: None,
+            expires_unix_ms: None,
+        };
         let (first, second) = (Attempt::new("a".into(), ""), Attempt::new(format!("b{RETRY_SUFFIX}"), ""));
         assert!(!first.needs_retry(&provider, &metadata, &who(vec!["ops".into()])));
         assert!(first.needs_retry(&provider, &metadata, &who(vec![])));
@@ -207,12 +269,32 @@ mod tests {
     }
 
     #[test]
+    fn a_refusal_is_told_from_an_outage() {
+        let verdict =
+            |status, reply: Value| refreshed(&Oidc::default(), status, reply.to_string().as_bytes()).ok();
+        assert_eq!(verdict(400, json!({ "error": "invalid_grant" })), Some(Refreshed::Refused));
+        for (status, error) in
+            [(400, json!("temporarily_unavailable")), (503, json!("down")), (403, json!(null))]
+        {
+            assert_eq!(verdict(status, json!({ "error": error })), None);
+        }
+        let id_token = format!("a.{}.b", BASE64.encode(r#"{"groups":["ops"]}"#));
+        assert_eq!(
+            verdict(200, json!({ "id_token": id_token, "refresh_token": "next" })),
+            Some(Refreshed::Valid { refresh_token: Some("next".into()), groups: Some(vec!["ops".into()]) })
+        );
+    }
+
+    #[test]
     fn a_token_with_any_claim_wrong_lets_nobody_in() {
         let (attempt, provider) =
             (Attempt::new("a".into(), ""), Oidc { client_id: "csv".into(), ..Oidc::default() });
         let good = json!({ "iss": "idp", "aud": ["csv"], "nonce": attempt.nonce(), "exp": 11, "sub": "ann", "groups": "ops" });
         let who = attempt.check(&provider, "idp", &good, 10.0).unwrap();
-        assert_eq!(json!(who), json!({ "provider": { "user": "ann", "groups": ["ops"] } }));
+        assert_eq!(
+            json!(who),
+            json!({ "provider": { "user": "ann", "groups": ["ops"], "expires_unix_ms": 11_000 } })
+        );
         for claim in ["iss", "aud", "azp", "nonce", "exp"] {
             for wrong in [json!("other"), json!(10), json!(null)] {
                 let mut claims = good.clone();

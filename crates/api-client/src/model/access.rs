@@ -29,7 +29,16 @@ pub enum SignIn {
     /// An account on the node, checked by PAM.
     Password { user: String, password: String },
     /// An identity that csv-web received from the OpenID Connect provider. Not accepted from any other source.
-    Provider { user: String, groups: Vec<String> },
+    Provider {
+        user: String,
+        groups: Vec<String>,
+        /// With it, the provider is queried again during the session.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        refresh_token: Option<String>,
+        /// When the ID token expires, and with it a session that has no refresh token.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expires_unix_ms: Option<u64>,
+    },
 }
 
 impl std::fmt::Debug for SignIn {
