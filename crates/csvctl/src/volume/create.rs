@@ -153,8 +153,8 @@ fn check_reservations(lun: &std::path::Path) -> Result<(), String> {
     }
 }
 
-/// Returns what the test has shown. It is an error if fencing is shown not to work, or if the test has not ended cleanly.
-fn test_fencing(request: &CreateRequest, target: &Target) -> Result<String, String> {
+/// Returns whether the test has passed, and what it has shown. It is an error if fencing is shown not to work, or if the test has not ended cleanly.
+fn test_fencing(request: &CreateRequest, target: &Target) -> Result<(bool, String), String> {
     let run = || {
         let member = load_config(&target.config)
             .and_then(|config| Ok((csv_node_tools::node::database(&config)?, config)));
@@ -166,7 +166,7 @@ fn test_fencing(request: &CreateRequest, target: &Target) -> Result<String, Stri
     };
     let findings = match run() {
         Ok(findings) => findings,
-        Err(error) => return Ok(format!("not run: {error:#}")),
+        Err(error) => return Ok((false, format!("not run: {error:#}"))),
     };
     let with = |outcome| findings.iter().find(|finding| finding.outcome == outcome);
     if let Some(failure) = with(Outcome::Failed) {
@@ -183,7 +183,11 @@ fn test_fencing(request: &CreateRequest, target: &Target) -> Result<String, Stri
             unsettled.text
         ));
     }
-    Ok(with(Outcome::Passed).or(findings.first()).map(|finding| finding.text.clone()).unwrap_or_default())
+    let passed = with(Outcome::Passed);
+    Ok((
+        passed.is_some(),
+        passed.or(findings.first()).map(|finding| finding.text.clone()).unwrap_or_default(),
+    ))
 }
 
 fn here(args: Args, cluster_id: Uuid, target: &Target) -> anyhow::Result<Value> {
@@ -228,8 +232,10 @@ fn here(args: Args, cluster_id: Uuid, target: &Target) -> anyhow::Result<Value> 
     };
     bar.clear();
     let label = made?;
+    let (has_passed, fence_test) = fence_test.unzip();
     Ok(json!({
         "name": label.name, "volume_id": label.volume_id, "cluster_id": label.cluster_id, "fs": label.fs.as_str(),
         "fs_bytes": label.fs_bytes, "lun": request.lun, "created_unix_s": label.created_unix_s, "fence_test": fence_test,
+        "fence_test_passed": has_passed,
     }))
 }

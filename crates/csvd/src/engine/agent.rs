@@ -725,6 +725,9 @@ impl Agent {
                 let (id, me) = (engine.db.read().id, engine.me());
                 let older =
                     |key| parse_own_key(id, key).is_some_and(|(node, of)| node == me && of < generation);
+                if let Some(device) = &self.device {
+                    super::fence_test::before_registration(engine, &self.volume.name, device, key)?;
+                }
                 if let Some(note) = memory.fencing.insert(self.reservations()?).register(key, older)? {
                     engine.event(&self.volume.name, "reservation", note);
                 }

@@ -3,6 +3,7 @@
 //! This node and each other node fence one another in turn. The victim writes through each of its paths before and after the
 //! fence. The first write shows that the path works; the second must get a reservation conflict and leave the block unchanged.
 
+pub mod deferred;
 mod step;
 #[cfg(test)]
 mod tests;

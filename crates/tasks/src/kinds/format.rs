@@ -9,7 +9,8 @@ use crate::{Backend, LOOK_EVERY, Result, Running, programs, tasks, volumes};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, VolumeFormat};
 use csv_api_client::text::word;
-use csv_cluster::db::{Claim, VolumeState};
+use csv_cluster::db::{Claim, Command, VolumeState};
+use csv_node_tools::fence_test::deferred;
 use csv_node_tools::lun_use::LunUse;
 use csv_node_tools::request;
 use rustix::fs::{FlockOperation, flock};
@@ -103,7 +104,8 @@ impl Format {
             ("--reflink", !spec.keep_data),
         ];
         // The format outlives a restart of csvd, so its deadline must as well.
-        let (mut command, csvctl) = (std::process::Command::new("timeout"), programs::csvctl(task));
+        let (mut command, csvctl) =
+            (csv_sys::scope::Scope::Helper("format").command("timeout"), programs::csvctl(task));
         command.args(["--verbose", "--signal=KILL", &FORMAT_LIMIT_S.to_string()]);
         command.arg(csvctl.get_program()).args(csvctl.get_args());
         command.args([
@@ -149,7 +151,16 @@ impl Format {
             self.run_mkfs(task, &outputs)?;
         }
         match read_reply(&outputs) {
-            Ok(label) => task.set_result(label),
+            Ok(mut label) => {
+                if label["fence_test_passed"] == false && !self.spec.without_reservations {
+                    let key = deferred::pending_key(label["volume_id"].as_str().unwrap_or_default());
+                    task.commit_with([Command::Property { key, value: Some(self.name.clone()) }]);
+                    let shown = label["fence_test"].as_str().unwrap_or_default();
+                    label["fence_test"] =
+                        format!("{shown}; it runs when a second node first uses the LUN").into();
+                }
+                task.set_result(label);
+            }
             Err(_) if is_labelled() => {
                 task.note([format!(
                     "{} was not formatted, because it holds a volume; its data is kept",
