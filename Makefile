@@ -321,8 +321,9 @@ test-recipes: lab-deps build
 	@$(SUDO) scripts/test-recipes.py target/release
 
 test-templates: lab-deps build
-	@scripts/deps.sh hosts
+	@scripts/deps.sh hosts templates
 	@$(SUDO) scripts/test-templates.py target/release
+	$(CARGO) test -p csv-vm --lib -- --ignored cloud_init::differential::
 
 test-services: lab-deps test-build
 	@scripts/deps.sh unit services

@@ -155,6 +155,10 @@ if wants rust; then install_rust; fi
 if wants lab; then unpack bin/busybox busybox-static; fi
 if wants snapshots; then unpack bin/qemu-ga qemu-guest-agent; fi
 if wants services; then unpack lib/libnss_winbind.so.2 libnss-winbind; fi
+if wants templates && has_apt && [[ ! -e $tools/cloud-init/usr ]]; then
+    say "unpacking target/tools/cloud-init"
+    apt_unpack cloud-init "$tools/cloud-init" || say "cannot download cloud-init; the comparison with it will be skipped"
+fi
 if wants checks; then
     python_tools linters scripts/lint-requirements.txt || say "cannot install ruff and mypy; their checks will be skipped"
     cargo_tool cargo-deny 0.19.0 || say "cannot install cargo-deny; its checks will be skipped"

@@ -2,20 +2,32 @@
 //!
 //! The seed is built in memory at each start, and depends only on the properties and the VM's identity. It therefore needs no file
 //! that clones, backups and replicas would have to carry, and both ends of a migration build the same.
+//!
+//! [`check_edit`] refuses the files that a guest would drop. It applies to what a user enters, and not to what is stored, so that every
+//! VM can still be started, edited and restored.
+
+mod fault;
+mod jinja;
+mod keys;
+pub(super) mod network;
+#[cfg(test)]
+mod samples;
+mod user_data;
+mod yaml;
 
 use super::cloud_copy::Mark;
 use super::stable;
-use base64::prelude::{BASE64_STANDARD, Engine};
 use csv_resource_api::api::{Form, Property, address_with_prefix};
 use csv_resource_api::settings::{Properties, flag, list, optional, text};
+use csv_types::input;
+use fault::Fault;
 use rustix::fs::{MemfdFlags, memfd_create};
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
+pub use user_data::compressed_user_data;
 
 /// What the names of all its properties start with.
 pub const PREFIX: &str = "cloud_";
@@ -35,16 +47,10 @@ pub const COPY: &str = "cloud_copy";
 const BYTES_MAX: usize = 32 << 10;
 const SEED_BYTES: u64 = 1 << 20;
 const LABEL_BYTES_MAX: usize = 63;
-/// cloud-init ignores user data that starts with none of these.
-const USER_DATA_STARTS: [&str; 7] = [
-    "#cloud-config",
-    "#!",
-    "#include",
-    "#cloud-boothook",
-    "## template: jinja",
-    "content-type:",
-    "mime-version:",
-];
+const NO_USER_DATA: &str = "#cloud-config\n{}\n";
+/// Groups that distributions have without a user of that name. useradd refuses such a name unless it is told to use the group.
+const SYSTEM_GROUPS: &str = "adm admin audio cdrom crontab dialout dip disk docker fax floppy input kmem kvm libvirt lock lpadmin \
+    lxd mem netdev operator plugdev render sasl sgx shadow src ssh staff sudo tape tty users utmp video voice wheel";
 
 pub(super) fn properties() -> Vec<Property> {
     let setting = |name, help| optional(name, Form::Text, None, help);
@@ -68,7 +74,10 @@ pub(super) fn properties() -> Vec<Property> {
             NETWORK_CONFIG,
             "complete network configuration in cloud-init's format, instead of the three settings above",
         ),
-        setting(USER_DATA, "user data, such as a #cloud-config document or a script"),
+        setting(
+            USER_DATA,
+            "user data, such as a #cloud-config document or a script, or a gzip file in base64",
+        ),
         setting(
             COPY,
             "set by a site failover, so that the guest does not repeat its first boot; it ends with an edit of the settings",
@@ -80,7 +89,7 @@ pub(super) fn properties() -> Vec<Property> {
 pub(crate) struct CloudInit {
     hostname: Option<String>,
     user: Option<String>,
-    ssh_keys: Vec<String>,
+    ssh_keys: Option<String>,
     addresses: Vec<(IpAddr, u8)>,
     gateways: Vec<IpAddr>,
     dns: Vec<String>,
@@ -109,50 +118,46 @@ pub(super) fn host_name_of(vm: &str) -> String {
 }
 
 /// A text as a guest's tools expect it, whichever editor has saved it.
-fn document(properties: &Properties, name: &str) -> Option<String> {
-    text(properties, name)
-        .map(|typed| format!("{}\n", typed.trim_start_matches('\u{feff}').replace("\r\n", "\n")))
+fn unix_text(typed: &str) -> String {
+    let text = typed.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+    if text.trim().contains('\n') { text } else { text.replace('\r', "\n") }
 }
 
-/// A key consists of its type and at least one more string, each after its length (RFC 4253, section 6.6).
-fn is_whole_key(kind: &str, base64: &str) -> bool {
-    let Ok(bytes) = BASE64_STANDARD.decode(base64) else { return false };
-    let (mut rest, mut strings) = (&bytes[..], Vec::new());
-    while let Some((string, tail)) = rest
-        .split_first_chunk()
-        .and_then(|(length, tail)| tail.split_at_checked(u32::from_be_bytes(*length) as usize))
-    {
-        strings.push(string);
-        rest = tail;
+/// The form of a file that the instance ID depends on. A change of this function would make guests repeat their first boot.
+fn hashed_form(typed: &str) -> String {
+    format!("{}\n", typed.trim().trim_start_matches('\u{feff}').replace("\r\n", "\n"))
+}
+
+fn check_user(name: &str) -> Result<(), Fault> {
+    let is_valid = !name.starts_with('-') && name.contains(|c: char| !c.is_ascii_digit() && c != '.');
+    is_valid
+        .then_some(())
+        .ok_or_else(|| Fault::new("useradd takes no name that is a number or starts with a hyphen"))
+}
+
+/// Checks the settings that a user has changed from `before` to `after`. For a new VM, `before` is empty.
+///
+/// # Errors
+/// The guest would drop one of them.
+pub fn check_edit(before: &Properties, after: &Properties) -> Result<(), String> {
+    // The names are as they were typed.
+    let named = |name: &'static str| after.iter().filter(move |(key, _)| input::keyword(key) == name);
+    let is_windows = named("os").any(|(_, os)| input::keyword(os) == "windows");
+    let is_switched_on =
+        !flag(before, ENABLED, false) && named(ENABLED).any(|(_, on)| input::switch(on) == Ok(true));
+    for name in [USER, SSH_KEYS, NETWORK_CONFIG, USER_DATA] {
+        for (_, typed) in named(name).filter(|(_, typed)| is_switched_on || before.get(name) != Some(typed)) {
+            let checked = match name {
+                _ if typed.trim().is_empty() => Ok(()),
+                USER => check_user(typed.trim()),
+                SSH_KEYS => keys::check(typed),
+                NETWORK_CONFIG => network::check(typed),
+                _ => user_data::check(typed, is_windows),
+            };
+            checked.map_err(|fault| format!("the guest would ignore {name}: {fault}"))?;
+        }
     }
-    rest.is_empty() && strings.len() > 1 && strings[0] == kind.as_bytes()
-}
-
-/// cloud-init logs a document that it cannot parse, and boots the guest without it.
-fn check_yaml(name: &str, document: Option<&String>) -> Result<(), String> {
-    let parsed =
-        document.map(|text| serde_norway::from_str::<Option<BTreeMap<String, IgnoredAny>>>(text)).transpose();
-    parsed
-        .map(drop)
-        .map_err(|error| format!("{name} is not a valid YAML mapping, so the guest would ignore it: {error}"))
-}
-
-fn ssh_keys(properties: &Properties) -> Result<Vec<String>, String> {
-    let text = document(properties, SSH_KEYS).unwrap_or_default();
-    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let key = |(at, line): (usize, &str)| {
-        let is_type = |word: &str| ["ssh-", "ecdsa-", "sk-"].iter().any(|start| word.starts_with(start));
-        let words = Vec::from_iter(line.split_whitespace());
-        // The line is not shown, because it may be a private key.
-        words.windows(2).any(|pair| is_type(pair[0]) && is_whole_key(pair[0], pair[1])).then(|| line.to_owned()).ok_or_else(|| {
-            format!("{SSH_KEYS}: key {} is not a complete public key in OpenSSH's format; use a file such as id_ed25519.pub", at + 1)
-        })
-    };
-    let keys = lines.enumerate().map(key).collect::<Result<Vec<_>, _>>()?;
-    if keys.is_empty() && !text.is_empty() {
-        return Err(format!("{SSH_KEYS} has only comments, and no key"));
-    }
-    Ok(keys)
+    Ok(())
 }
 
 fn parsed<T>(
@@ -179,13 +184,14 @@ impl CloudInit {
         }
         if settings().map(|(_, value)| value.len()).sum::<usize>() > BYTES_MAX {
             return Err(format!(
-                "the cloud-init settings have more than {BYTES_MAX} bytes; let the user data #include the rest"
+                "the cloud-init settings have more than {BYTES_MAX} bytes; compress the user data with gzip, or let it #include the rest"
             ));
         }
+        let file = |name| text(properties, name).and(properties.get(name)).cloned();
         let settings = CloudInit {
             hostname: text(properties, HOSTNAME).map(str::to_owned),
             user: text(properties, USER).map(str::to_owned),
-            ssh_keys: ssh_keys(properties)?,
+            ssh_keys: file(SSH_KEYS),
             addresses: parsed(
                 properties,
                 ADDRESS,
@@ -197,8 +203,8 @@ impl CloudInit {
                 (item.parse::<IpAddr>().is_ok() || is_host_name(item) && item.contains(char::is_alphabetic))
                     .then(|| item.to_owned())
             })?,
-            network_config: document(properties, NETWORK_CONFIG),
-            user_data: document(properties, USER_DATA),
+            network_config: file(NETWORK_CONFIG),
+            user_data: file(USER_DATA),
             copy: Mark::of(properties),
         };
         settings.check(has_nic).map(|()| Some(settings))
@@ -210,18 +216,12 @@ impl CloudInit {
             name.len() <= 32
                 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         };
-        let is_understood =
-            |data: &String| USER_DATA_STARTS.iter().any(|start| data.to_ascii_lowercase().starts_with(start));
         let has_address =
             |gateway: &IpAddr| self.addresses.iter().any(|(own, _)| own.is_ipv4() == gateway.is_ipv4());
         let wrong = if !self.hostname.iter().all(|name| is_host_name(name)) {
             format!("{HOSTNAME} takes letters, digits, hyphens and dots")
         } else if !self.user.iter().all(is_user) {
             format!("{USER} takes up to 32 letters, digits and \"-_.\"")
-        } else if !self.user_data.iter().all(is_understood) {
-            format!(
-                "{USER_DATA} must start with #cloud-config, #! or another of cloud-init's headers, or the guest would ignore it"
-            )
         } else if !self.gateways.iter().all(has_address) {
             format!("{GATEWAY} needs an address of the same family in {ADDRESS}")
         } else if has_network && self.network_config.is_some() {
@@ -231,21 +231,15 @@ impl CloudInit {
                 "an address or name server ({ADDRESS}, {DNS}) needs a network card; give the VM or its template one"
             )
         } else {
-            let is_config = |data: &&String| {
-                data.lines()
-                    .next()
-                    .is_some_and(|first| first.trim_end().eq_ignore_ascii_case("#cloud-config"))
-            };
-            return check_yaml(USER_DATA, self.user_data.as_ref().filter(is_config))
-                .and(check_yaml(NETWORK_CONFIG, self.network_config.as_ref()));
+            return Ok(());
         };
         Err(wrong)
     }
 
-    /// In version 1 of the format, which every distribution can apply. Without one, cloud-init uses DHCP.
+    /// The addresses and name servers in version 1 of the format, which every distribution can apply.
     fn network(&self, mac: Option<&str>) -> Option<String> {
         if self.addresses.is_empty() && self.dns.is_empty() {
-            return self.network_config.clone();
+            return None;
         }
         let subnet = |(address, prefix): &(IpAddr, u8)| json!({ "type": if address.is_ipv4() { "static" } else { "static6" }, "address": format!("{address}/{prefix}") });
         let mut subnets = Vec::from_iter(self.addresses.iter().map(subnet));
@@ -266,38 +260,55 @@ impl CloudInit {
         Some(json!({ "version": 1, "config": [card] }).to_string())
     }
 
-    /// The name and contents of each file with settings. JSON is YAML too, and keeps every setting a string.
-    fn settings(&self, mac: Option<&str>) -> Vec<(&'static str, String)> {
+    /// User data overrides it. JSON is YAML too, and keeps every setting a string.
+    fn vendor_data(&self, more: &Value) -> String {
         let mut vendor = self.copy.vendor_data();
         vendor.extend(self.user.as_ref().map(|name| ("user".to_owned(), json!({ "name": name }))));
-        // By default, root's keys only print that another user is to log in.
-        vendor.extend(
-            (self.user.as_deref() == Some("root")).then(|| ("disable_root".to_owned(), json!(false))),
-        );
-        let mut files = vec![
-            ("user-data", self.user_data.clone().unwrap_or_else(|| "#cloud-config\n{}\n".to_owned())),
-            // User data overrides it.
-            ("vendor-data", format!("#cloud-config\n{}\n", Value::Object(vendor))),
-        ];
-        files.extend(self.network(mac).map(|network| ("network-config", network)));
-        files
+        vendor.extend(more.as_object().cloned().unwrap_or_default());
+        format!("#cloud-config\n{}\n", Value::Object(vendor))
+    }
+
+    /// What the guest needs besides the user's name, so that the user can log in.
+    fn login(&self) -> Value {
+        match self.user.as_deref() {
+            // By default, root's keys only print that another user is to log in.
+            Some("root") => json!({ "disable_root": false }),
+            // Other names do not get this key, because cloud-init creates a missing group only if the image lists further groups.
+            Some(name) if SYSTEM_GROUPS.split(' ').any(|group| group == name) => {
+                json!({ "user": { "name": name, "primary_group": name } })
+            }
+            Some(_) | None => Value::Null,
+        }
     }
 
     /// cloud-init applies settings only to a new instance, but the host name at each boot.
     pub(super) fn instance_id(&self, uuid: &str, mac: Option<&str>) -> String {
-        let files = self.settings(mac);
+        let user_data = self.user_data.as_deref().map_or(NO_USER_DATA.to_owned(), hashed_form);
+        let network = self.network_config.as_deref().map(hashed_form).or_else(|| self.network(mac));
+        let (vendor, keys) =
+            (self.vendor_data(&Value::Null), hashed_form(self.ssh_keys.as_deref().unwrap_or_default()));
+        let keys = keys.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         let applied =
-            Vec::from_iter(files.iter().map(|(_, text)| text).chain(&self.ssh_keys).map(String::as_str));
+            Vec::from_iter([user_data.as_str(), &vendor].into_iter().chain(network.as_deref()).chain(keys));
         self.copy.instance.clone().unwrap_or_else(|| format!("{uuid}-{:016x}", stable::hash(&applied)))
     }
 
-    fn files(&self, vm: &str, uuid: &str, mac: Option<&str>) -> Vec<(&'static str, String)> {
+    /// The name and contents of each file. Without a network configuration, cloud-init uses DHCP.
+    fn files(&self, vm: &str, uuid: &str, mac: Option<&str>) -> io::Result<Vec<(&'static str, String)>> {
         let meta: Value = json!({
             "instance-id": self.instance_id(uuid, mac),
             "local-hostname": self.hostname.clone().unwrap_or_else(|| host_name_of(vm)),
-            "public-keys": self.ssh_keys,
+            "public-keys": Vec::from_iter(self.ssh_keys.iter().flat_map(|text| keys::lines(text))),
         });
-        [self.settings(mac), vec![("meta-data", meta.to_string())]].concat()
+        let user_data = user_data::for_guest(self.user_data.as_deref().unwrap_or(NO_USER_DATA));
+        let mut files = vec![
+            ("user-data", user_data.map_err(|fault| io::Error::other(format!("{USER_DATA}: {fault}")))?),
+            ("vendor-data", self.vendor_data(&self.login())),
+        ];
+        let network = self.network_config.as_deref().map(network::unindented).or_else(|| self.network(mac));
+        files.extend(network.map(|network| ("network-config", network)));
+        files.push(("meta-data", meta.to_string()));
+        Ok(files)
     }
 
     /// A FAT image without a name, open for reading. `mac` is that of the first network card.
@@ -307,7 +318,7 @@ impl CloudInit {
         fatfs::format_volume(&image, fatfs::FormatVolumeOptions::new().volume_label(*b"CIDATA     "))?;
         io::Seek::rewind(&mut &image)?;
         let volume = fatfs::FileSystem::new(&image, fatfs::FsOptions::new())?;
-        for (name, text) in self.files(vm, uuid, mac) {
+        for (name, text) in self.files(vm, uuid, mac)? {
             let mut file = volume.root_dir().create_file(name)?;
             file.write_all(text.as_bytes()).and_then(|()| file.flush())?;
         }
@@ -318,11 +329,10 @@ impl CloudInit {
 
 #[cfg(test)]
 mod tests {
+    use super::samples::{KEY, compressed};
     use super::*;
     use csv_resource_api::testbed::properties;
     use std::io::Read;
-
-    const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
     fn read(pairs: &[(&str, &str)]) -> Result<CloudInit, String> {
         CloudInit::read(&properties(&[&[(ENABLED, "true")], pairs].concat()), true).map(Option::unwrap)
@@ -345,13 +355,15 @@ mod tests {
     fn root_can_log_in_only_if_it_is_the_user() {
         let vendor = |user| file(&read(&[(USER, user)]).unwrap(), ("web", "u"), "vendor-data");
         assert_eq!(vendor("ops"), "#cloud-config\n{\"user\":{\"name\":\"ops\"}}\n");
+        let admin = json!({ "user": { "name": "admin", "primary_group": "admin" } });
+        assert_eq!(vendor("admin"), format!("#cloud-config\n{admin}\n"));
         assert!(vendor("root").contains(r#""disable_root":false"#));
     }
 
     #[test]
     fn the_seed_holds_the_settings_as_text() {
         let settings = read(&[
-            (SSH_KEYS, &format!("\u{feff}{KEY} a: \"b\"\r\n\r\n# old\r\nno-pty {KEY}\r\n")),
+            (SSH_KEYS, &format!("\u{feff}{KEY} a: \"b\"\r\n\r\n# old\rno-pty {KEY}\r\n")),
             (ADDRESS, "10.0.0.5/24, fd00::5/64"),
             (GATEWAY, "fd00::1,10.0.0.1"),
             (DNS, "10.0.0.2,example.org"),
@@ -379,18 +391,49 @@ mod tests {
     }
 
     #[test]
-    fn documents_that_cloud_init_reads_are_accepted() {
-        for data in [
-            "#cloud-config",
-            "#cloud-config\na: 1\na: 2\nruncmd: [\n ls\n]\nb: &x !!binary YQ==\nc: *x\n1: d",
-            // YAML 1.2 forbids these two, but cloud-init's parser reads them.
-            "#cloud-config\npackages: [\nnginx,\ngit\n]",
-            "#cloud-config\nfinal_message: \"two\nlines\"",
-            "#cloud-config-archive\n- content: a",
-            "## template: jinja\n#cloud-config\n{% if a %}",
-        ] {
-            read(&[(USER_DATA, data)]).unwrap();
-        }
+    fn the_instance_of_stored_settings_never_changes() {
+        let keys = format!("{KEY}\r{KEY}\n# old");
+        let pairs = [
+            (USER, "admin"),
+            (SSH_KEYS, &keys),
+            (USER_DATA, "#!\r\n"),
+            (NETWORK_CONFIG, " network:\n  version: 2"),
+        ];
+        let applied = [
+            "#!\n",
+            "#cloud-config\n{\"user\":{\"name\":\"admin\"}}\n",
+            "network:\n  version: 2\n",
+            &format!("{KEY}\r{KEY}"),
+        ];
+        assert_eq!(
+            read(&pairs).unwrap().instance_id("u", None),
+            format!("u-{:016x}", stable::hash(&applied))
+        );
+    }
+
+    #[test]
+    fn the_guest_gets_plain_text_without_indentation() {
+        let script = format!("#!{}", "x".repeat(user_data::BYTES_MAX - 2));
+        let pairs = [
+            (USER_DATA, compressed(&script)),
+            (NETWORK_CONFIG, "  version: 2\r  ethernets:\r    a: {}\r".into()),
+        ];
+        let settings = read(&pairs.each_ref().map(|(name, value)| (*name, value.as_str()))).unwrap();
+        assert!(file(&settings, ("a", "u"), "user-data") == script + "\n");
+        assert_eq!(file(&settings, ("a", "u"), "network-config"), "version: 2\nethernets:\n  a: {}\n");
+    }
+
+    #[test]
+    fn a_stored_file_is_checked_only_when_it_is_changed_or_switched_on() {
+        let stored = properties(&[(ENABLED, "true"), (USER_DATA, "#cloud-config\na:\tb")]);
+        CloudInit::read(&stored, true).unwrap();
+        let with = |name, value| {
+            Properties::from_iter(stored.clone().into_iter().chain(properties(&[(name, value)])))
+        };
+        check_edit(&stored, &with("cpus", "2")).unwrap();
+        check_edit(&stored, &with("Cloud_User_Data", "#cloud-config\na:\tc")).unwrap_err();
+        check_edit(&stored, &with(USER, "1000")).unwrap_err();
+        check_edit(&with(ENABLED, "false"), &stored).unwrap_err();
     }
 
     #[test]
@@ -398,15 +441,7 @@ mod tests {
         let long = format!("#!{}", "x".repeat(BYTES_MAX - 2));
         assert_eq!(file(&read(&[(USER_DATA, &long)]).unwrap(), ("a", "u"), "user-data").len(), BYTES_MAX + 1);
         for bad in [
-            &[(USER_DATA, "packages: [nginx]")][..],
-            &[(USER_DATA, &format!("{long}x"))],
-            &[(SSH_KEYS, "-----BEGIN OPENSSH PRIVATE KEY-----\nSECRET")],
-            &[(SSH_KEYS, &KEY[..KEY.len() - 4])],
-            &[(SSH_KEYS, &KEY.replace("ssh-ed25519", "ssh-rsa"))],
-            &[(USER_DATA, "#cloud-config\npackages:\n\t- nginx")],
-            &[(USER_DATA, "#cloud-config\n- nginx")],
-            &[(NETWORK_CONFIG, "version: 2\n  ethernets: {")],
-            &[(SSH_KEYS, &format!("# {KEY}"))],
+            &[(USER_DATA, format!("{long}x").as_str())][..],
             &[(ADDRESS, "10.0.0.5")],
             &[(GATEWAY, "10.0.0.1")],
             &[(DNS, "10.0.0.300")],
@@ -414,7 +449,7 @@ mod tests {
             &[(USER, "a:b")],
             &[(ADDRESS, "10.0.0.5/24"), (NETWORK_CONFIG, "version: 2")],
         ] {
-            assert!(!read(bad).unwrap_err().contains("SECRET"));
+            read(bad).unwrap_err();
         }
         assert!(CloudInit::read(&properties(&[(USER, "a")]), true).unwrap_err().contains(ENABLED));
     }
