@@ -11,6 +11,8 @@ use std::ops::Range;
 
 /// Name of the property.
 pub(crate) const ADDRESSES: &str = "addresses";
+/// The disk for cloud-init.
+const SEED: &str = "seed";
 /// Disks on one AHCI controller.
 pub(crate) const SATA_PORTS: usize = 6;
 
@@ -103,8 +105,27 @@ impl Addresses {
         pci.extend(config.vnc.is_some().then(|| "vga".to_owned()));
         pci.extend(config.guest_agent.then(|| "agent".to_owned()));
         pci.extend(config.has_tablet().then(|| "usb".to_owned()));
-        pci.extend(config.cloud_init.as_ref().map(|_| "seed".to_owned()));
+        pci.extend(config.cloud_init.as_ref().map(|_| SEED.to_owned()));
         all.number(Kind::Pci, pci, config, kept);
+        all
+    }
+
+    /// The addresses after an edit that leads to `config`, from a configuration with these addresses.
+    ///
+    /// A new virtio disk swaps slots with the disk for cloud-init, so that it is the guest's next disk. It does not if a disk follows
+    /// that one already, because the guest would then rename that disk.
+    pub(crate) fn edited(&self, config: &Config) -> Addresses {
+        let mut all = Addresses::assign(config, self);
+        let Some(mut seed) = all.get(Kind::Pci, SEED) else { return all };
+        let disks = config.drives().filter(|(_, bus)| *bus == Bus::Virtio);
+        let slots = disks.filter_map(|(name, _)| Some((all.get(Kind::Pci, name)?, name)));
+        let later = BTreeMap::from_iter(slots.filter(|(slot, _)| *slot > seed));
+        if later.values().all(|name| self.get(Kind::Pci, name).is_none()) {
+            for (slot, name) in later {
+                all.0.insert((Kind::Pci, name.clone()), std::mem::replace(&mut seed, slot));
+            }
+            all.0.insert((Kind::Pci, SEED.to_owned()), seed);
+        }
         all
     }
 

@@ -49,7 +49,7 @@ pub fn may_have_edited_disks(properties: &Properties) -> bool {
 pub fn preserved_by_edit(name: &str, before: &Properties, after: &Properties) -> Properties {
     let (Ok(old), Ok(new)) = (Config::read(before), Config::read(after)) else { return Properties::new() };
     let mut added = Properties::new();
-    let addresses = Addresses::assign(&new, &Addresses::assign(&old, &old.addresses));
+    let addresses = Addresses::assign(&old, &old.addresses).edited(&new);
     if !new.addresses.is_empty() || addresses != Addresses::assign(&new, &new.addresses) {
         added.insert(ADDRESSES.to_owned(), addresses.to_string());
     }
@@ -100,6 +100,23 @@ mod tests {
         let third = edit(&second, &[("nic", "")]);
         assert_eq!((address(&third, Kind::Pci, "nic1"), address(&third, Kind::Mac, "nic1")), (4, 1));
         assert!(!edit(&third, &[(ADDRESSES, "")]).contains_key(ADDRESSES), "an administrator may reset them");
+    }
+
+    #[test]
+    fn new_virtio_disks_come_before_the_disk_for_cloud_init() {
+        let slots =
+            |of: &Properties, devices: [&str; 4]| devices.map(|device| address(of, Kind::Pci, device));
+        let first = properties(&[("disk", "/a"), ("nic", "user"), ("cloud_init", "true")]);
+        let second = edit(&first, &[("disk1", "/b"), ("disk2", "/c")]);
+        assert_eq!(slots(&second, ["nic", "disk1", "disk2", "seed"]), [3, 4, 5, 6]);
+        let third = edit(&edit(&second, &[("nic1", "user")]), &[("disk3", "/d")]);
+        assert_eq!(slots(&third, ["disk2", "disk3", "nic1", "seed"]), [5, 6, 7, 8]);
+        // Only this kind of disk can be added to a running guest.
+        let plugged = edit(&first, &[("disk1", "/b,bus=scsi")]);
+        assert_eq!(slots(&plugged, ["disk", "nic", "seed", "scsi"]), [2, 3, 4, 5]);
+        let recorded = "pci.rng=1,pci.disk=2,pci.nic=3,pci.seed=4,pci.disk1=5";
+        let in_use = edit(&edit(&first, &[("disk1", "/b"), (ADDRESSES, recorded)]), &[("disk2", "/c")]);
+        assert_eq!(slots(&in_use, ["disk", "seed", "disk1", "disk2"]), [2, 4, 5, 6]);
     }
 
     #[test]
