@@ -279,6 +279,7 @@ impl Engine {
                 );
             }
         }
+        tokio::task::block_in_place(|| super::history::hand_over(self));
         self.hand_vote_over().await?;
         self.incarnation.make_last();
         self.groups.stop_all(LIMIT).await;
