@@ -70,18 +70,41 @@ fn alert(finding: &Finding) -> Alert {
 /// The warning for an accepted command that has given a VM a disk on no cluster volume. A volume without a coordinator blocks;
 /// the alert covers what is not found in time.
 pub(crate) fn warning(node: &dyn crate::Backend, command: &csv_cluster::db::Command) -> Option<String> {
+    let command = flaws::may_change_disks(command).then(|| command.clone())?;
+    let finding = find_briefly(node, move |db, mount_dir| flaws::warning(db, mount_dir, &command))?;
+    Some(format!("warning: {}. {}", finding.text(), finding.next()))
+}
+
+/// A disk without which one of these running VMs would not start again. One on a volume that hangs is none: the start waits for it.
+pub(crate) fn start_obstacle(node: &dyn crate::Backend, vms: Vec<Resource>) -> Option<String> {
+    let finding = find_briefly(node, move |db, mount_dir| {
+        let mut findings = vms.iter().flat_map(|vm| flaws::check(db, mount_dir, vm));
+        findings.find(|finding| matches!(finding.flaw, Flaw::Missing | Flaw::Offline))
+    })?;
+    let is = if finding.flaw == Flaw::Missing {
+        "does not exist"
+    } else {
+        "is on a volume that was taken offline"
+    };
+    Some(format!("the disk {} of {} {is}", finding.paths.first()?.display(), finding.vm))
+}
+
+fn find_briefly(
+    node: &dyn crate::Backend,
+    find: impl FnOnce(&ClusterDb, &Path) -> Option<Finding> + Send + 'static,
+) -> Option<Finding> {
     const LIMIT: Duration = Duration::from_secs(2);
-    static CHECKS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
-    let permit = flaws::may_change_disks(command).then(|| CHECKS.try_acquire())?.ok()?;
-    let (db, mount_dir, command) = (node.db().ok()?, node.config().mount_dir.clone(), command.clone());
+    // More than the commands that run at once, so that only checks that hang use them up.
+    static CHECKS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(64);
+    let permit = CHECKS.try_acquire().ok()?;
+    let (db, mount_dir) = (node.db().ok()?, node.config().mount_dir.clone());
     let (sender, receiver) = std::sync::mpsc::channel();
     let check = move || {
         let _permit = permit;
-        sender.send(flaws::warning(&db, &mount_dir, &command)).is_ok()
+        sender.send(find(&db, &mount_dir)).is_ok()
     };
     std::thread::Builder::new().name("api-images".into()).spawn(check).ok()?;
-    let finding = receiver.recv_timeout(LIMIT).ok()??;
-    Some(format!("warning: {}. {}", finding.text(), finding.next()))
+    receiver.recv_timeout(LIMIT).ok()?
 }
 
 #[cfg(test)]

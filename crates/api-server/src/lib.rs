@@ -30,6 +30,7 @@ mod recipients;
 mod recorder;
 #[cfg(test)]
 mod reference;
+mod restarts;
 mod revision;
 mod route;
 mod router;

@@ -70,6 +70,9 @@ fn start(call: &Call, db: &ClusterDb, name: &str, order: Move) -> Result<Change>
         Some(MoveHow::Quick) => MoveKind::Quick,
         Some(MoveHow::Live | MoveHow::Shutdown) | None => MoveKind::Shutdown,
     };
+    if how != MoveKind::Live || crate::guest::live_obstacle(names::resources_of(db, name)).is_some() {
+        crate::restarts::check_move(call.node(), db, group, to)?;
+    }
     let unfit =
         groups::ranked(db, &view, group).into_iter().find(|row| !row.fit && row.node == db.node_name(to));
     let warning = unfit.map(|row| {

@@ -89,6 +89,7 @@ fn check_vm(call: &Call, db: &ClusterDb, after: &ClusterDb) -> Result<Vec<String
     if is_wanted(after, new) && !(added.is_empty() && old.is_some_and(|old| is_wanted(db, old))) {
         warnings = usage::check_writes(call.node(), new)?;
     }
+    warnings.extend(crate::restarts::check_memory(db, &call.node().view()?, new)?);
     if old.is_none_or(|old| old.properties.get("machine") != new.properties.get("machine")) {
         warnings.extend(crate::new_vm::type_warning(db, new));
     }

@@ -330,6 +330,9 @@ pub(crate) fn put_size(call: &Call, size: VmSizeSpec) -> Result<Change> {
     let VmSizeSpec { memory_mib, cpus } = size;
     let change = devices::Change::Size { memory_mib: memory_mib.map(u64::from), cpus: cpus.map(u64::from) };
     call.node().check_unclaimed(&guest.db, |claim| claim.vm() == Some(&guest.vm.name))?;
+    let mut resized = guest.vm.clone();
+    resized.properties.extend(memory_mib.map(|mib| ("memory_mib".to_owned(), mib.to_string())));
+    let warning = crate::restarts::check_memory(&guest.db, &call.node().view()?, &resized)?;
     let note = guest.change(&change)?;
-    Ok(Change::from(call.node().order_all(&guest.db, commands)?).with_notes(note))
+    Ok(Change::from(call.node().order_all(&guest.db, commands)?).with_notes(warning).with_notes(note))
 }

@@ -122,6 +122,7 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
 pub(crate) fn reboot(call: &Call) -> Result<Change> {
     let db = call.fresh_db()?;
     let warnings = csv_tasks::usage::check_writes(call.node(), named(&db, call)?)?;
+    crate::restarts::check_reboot(call.node(), &db, named(&db, call)?)?;
     Ok(call.begin(&Reboot::new(&db, call.name())?)?.with_notes(warnings))
 }
 

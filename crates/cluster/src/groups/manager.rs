@@ -32,6 +32,8 @@ mod starts;
 #[cfg(test)]
 mod tests;
 
+pub use starts::restart_obstacle;
+
 use super::balance;
 use super::candidates::Planner;
 use super::expr::Expr;

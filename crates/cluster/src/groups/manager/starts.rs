@@ -6,8 +6,8 @@
 //! waits for a volume keeps no other group waiting after that time.
 
 use super::super::candidates::{Blocked, Key, Planner};
-use super::resumes;
-use crate::db::{Group, GroupState, MoveCause, NodeState};
+use super::{GroupView, resumes};
+use crate::db::{ClusterDb, Group, GroupState, MoveCause, NodeState};
 use crate::groups::{site_watch, start_order};
 use csv_types::NodeId;
 use std::cmp::Reverse;
@@ -55,6 +55,20 @@ pub(super) fn start(planner: &mut Planner<'_>) {
             Outcome::Stays => {}
         }
     }
+}
+
+/// Why a group that runs now would not start again after a stop.
+#[must_use]
+pub fn restart_obstacle(db: &ClusterDb, view: &GroupView, group: &Group) -> Option<String> {
+    let planner = Planner::new(db, view);
+    if let Some(before) = not_yet_online(&planner, group) {
+        return Some(format!("it starts after group {}, which is not online", before.name));
+    }
+    let mut wanted = planner.resources(&group.name).iter().filter(|of| of.want_online);
+    wanted.find_map(|vm| site_watch::wait_reason(db, view, vm)).or_else(|| {
+        let unfit = db.nodes.values().map(|node| Some(planner.fit(group, node).err()?.about(node)));
+        Some(format!("no node can take it: {}", unfit.collect::<Option<Vec<_>>>()?.join("; ")))
+    })
 }
 
 fn awaits_second_site<'a>(planner: &mut Planner<'a>, group: &'a Group) -> bool {
