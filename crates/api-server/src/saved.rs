@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-/// By VM, the properties with which its guest was saved.
-pub(crate) type Saved = BTreeMap<String, BTreeMap<String, String>>;
+/// By VM, the properties with which its guest was saved. `None` if its disks have changed since, so that it cannot resume.
+pub(crate) type Saved = BTreeMap<String, Option<BTreeMap<String, String>>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct SavedGuests(Arc<Watched<Saved>>);
@@ -26,7 +26,9 @@ impl SavedGuests {
         self.0.get(&stopped, move |vms| {
             let locator = Locator::new(&mount_dir, &volumes, &|_| {});
             let saved = |vm: &Resource| {
-                Some((vm.name.clone(), locator.visit_saved(&vm.name, &vm.kind, &vm.properties)?))
+                let properties = locator.visit_saved(&vm.name, &vm.kind, &vm.properties)?;
+                let resumes = !locator.is_saved_state_outdated(&vm.name, &vm.properties);
+                Some((vm.name.clone(), resumes.then_some(properties)))
             };
             vms.iter().filter_map(saved).collect()
         })

@@ -232,7 +232,13 @@ pub(crate) fn add_status(vm: &mut Vm, machine: &Resource, status: &GuestStatus, 
 
 /// A saved guest resumes with the hardware that it had.
 pub(crate) fn add_saved(vm: &mut Vm, machine: &Resource, saved: &crate::saved::Saved, role: Role) {
-    let Some(properties) = saved.get(&vm.name).filter(|_| vm.state == "stopped") else { return };
+    let Some(saved) = saved.get(&vm.name).filter(|_| vm.state == "stopped" && vm.away_at.is_none()) else {
+        return;
+    };
+    let Some(properties) = saved else {
+        return "its disks have changed since its memory was saved, so the next start boots it"
+            .clone_into(&mut vm.reason);
+    };
     (vm.saved, vm.reason) = (true, "its memory is saved, and the next start resumes the guest".to_owned());
     add_pending(
         vm,

@@ -211,6 +211,37 @@ impl<'a> Locator<'a> {
         })
     }
 
+    /// True if the built-in VM has a saved state, and an image has changed since. Its next start then boots it.
+    #[must_use]
+    pub fn is_saved_state_outdated(&self, name: &str, properties: &Properties) -> bool {
+        let states = qemu::kept_files(name, properties).unwrap_or_default().1;
+        let stamps = states.iter().find_map(|state| {
+            self.open(state)?;
+            let (owner, stamps) =
+                qemu::saved_images(self.open(&qemu::metadata_path(state))?.take(DEFINITION_BYTES_MAX))?;
+            (owner == name).then_some(stamps)
+        });
+        stamps
+            .iter()
+            .flatten()
+            .any(|stamp| self.open(&stamp.path).is_some_and(|file| stamp.is_outdated(&file)))
+    }
+
+    /// Where a built-in VM may have a saved state, or what remains of one. A path from before an edit may be another VM's by now.
+    #[must_use]
+    pub fn saved_state_files(&self, name: &str, properties: &Properties) -> Vec<PathBuf> {
+        let is_others = |state: &PathBuf| {
+            let metadata = self.open(&qemu::metadata_path(state)).map(|file| file.take(DEFINITION_BYTES_MAX));
+            metadata.and_then(qemu::saved_images).is_some_and(|(owner, _)| owner != name)
+        };
+        let states = qemu::kept_files(name, properties).unwrap_or_default().1.into_iter().enumerate();
+        let own = states.filter(|(at, state)| *at == 0 || !is_others(state));
+        own.flat_map(|(_, state)| {
+            [state.clone(), state.with_extension("vmstate.bad"), qemu::metadata_path(&state)]
+        })
+        .collect()
+    }
+
     /// The disk images of a VM, without their backing files. Empty for other resources.
     #[must_use]
     pub fn images(&self, kind: &str, properties: &Properties) -> Vec<Image> {
@@ -387,13 +418,6 @@ pub fn domain_images(definition: &str) -> Vec<Image> {
     document.descendants().filter(|node| node.has_tag_name("disk")).filter_map(image).collect()
 }
 
-/// Where a built-in VM may have a saved state: each state, followed by its description.
-#[must_use]
-pub fn saved_state_files(name: &str, properties: &Properties) -> Vec<PathBuf> {
-    let states = qemu::kept_files(name, properties).unwrap_or_default().1;
-    states.into_iter().flat_map(|state| [state.clone(), qemu::metadata_path(&state)]).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -522,6 +546,12 @@ mod tests {
         let found = |name: &str| tree.with(|locator| locator.visit_saved(name, MACHINE, &edited));
         assert_eq!(found("vm"), (None, "A B".into()), "metadata without a state");
         fs::write(at("cs/B/a.vmstate"), "memory").unwrap();
+        let is_discarded = |name| {
+            tree.with(|locator| locator.saved_state_files(name, &edited))
+                .0
+                .contains(&at("cs/B/a.vmstate").into())
+        };
+        assert!(is_discarded(metadata["vm"].as_str().unwrap()) && !is_discarded("another"));
         assert_eq!((found("vm").0, found("other").0), (Some(saved), None));
     }
 }

@@ -158,18 +158,23 @@ impl Work<'_> {
     }
 
     fn discard_saved(&self) -> Result<bool> {
-        let mut was_saved = false;
-        for path in csv_vm::files::saved_state_files(&self.vm.name, &self.vm.properties) {
+        let (mut was_saved, mut unknown) = (false, None);
+        for path in self.locator.saved_state_files(&self.vm.name, &self.vm.properties) {
             let found = match self.locator.locate(&path) {
                 Location::OnVolume(real) => real,
                 Location::Local(real) if real.exists() => real,
                 Location::Local(_) | Location::Missing => continue,
-                Location::Unknown => bail!("the volume of {} is unavailable on this node", path.display()),
+                Location::Unknown => {
+                    unknown = Some(path);
+                    continue;
+                }
             };
             std::fs::remove_file(&found).with_context(|| format!("cannot delete {}", found.display()))?;
             was_saved = true;
         }
-        Ok(was_saved)
+        unknown.map_or(Ok(was_saved), |path| {
+            bail!("the volume of {} is unavailable on this node", path.display())
+        })
     }
 
     fn definition(&self) -> Result<PathBuf> {

@@ -133,7 +133,7 @@ pub(crate) use pending::SECRET;
 pub use pending::{Difference, differences};
 pub use process::installed_version;
 pub(crate) use qcow2::{MAGIC as QCOW2_MAGIC, backing_file};
-pub(crate) use save::{metadata_path, saved_properties};
+pub(crate) use save::{metadata_path, saved_images, saved_properties};
 pub use screen::PRIVATE_SOCKET;
 pub(crate) use stable::hash as stable_hash;
 use std::collections::BTreeMap;

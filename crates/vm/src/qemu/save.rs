@@ -90,6 +90,12 @@ pub(crate) fn saved_properties(name: &str, metadata: impl Read) -> Option<Proper
     beside.hardware.properties.filter(|_| beside.vm == name)
 }
 
+/// The VM that such a file belongs to, and the stamps of its images.
+pub(crate) fn saved_images(metadata: impl Read) -> Option<(String, Vec<Stamp>)> {
+    let beside: Beside = serde_json::from_reader(io::BufReader::new(metadata)).ok()?;
+    Some((beside.vm, beside.images.unwrap_or_default().concat()))
+}
+
 /// True if a start with the state path `state` could not read the path `earlier`.
 fn was_skipped(mount_dir: &Path, state: &Path, earlier: &Path) -> bool {
     let text = fs::read(with(state, ".skipped")).unwrap_or_default();

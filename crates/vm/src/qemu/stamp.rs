@@ -38,6 +38,14 @@ impl Stamp {
         (self.bytes, self.modified, self.sample) == (now.bytes, now.modified, now.sample)
             && csv_types::mount_point::may_be_same(mount_dir, &self.path, &now.path)
     }
+
+    /// True if the size or the time of `file` shows that it has changed. This reads no data.
+    pub(crate) fn is_outdated(&self, file: &File) -> bool {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+        rustix::fs::statx(file, "", flags, StatxFlags::MTIME | StatxFlags::SIZE).is_ok_and(|now| {
+            (now.stx_size, Some((now.stx_mtime.tv_sec, now.stx_mtime.tv_nsec))) != (self.bytes, self.modified)
+        })
+    }
 }
 
 /// The stamps of a disk's image and of its backing files.
