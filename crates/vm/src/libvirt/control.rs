@@ -51,7 +51,11 @@ impl Domain {
                 return Err(Failure::new("the guest does not run on this node now"));
             }
             let uuid = &self.here()?.uuid;
-            if verb != "resume" || !self.wake(uuid)? {
+            // libvirt refuses to resume a guest that runs, as one does whose process was just continued.
+            let runs = || {
+                self.virsh.state(uuid).is_ok_and(|state| state.is_some_and(|state| state.word == "running"))
+            };
+            if verb != "resume" || !(self.wake(uuid)? || runs()) {
                 self.virsh.ask(&[*button, uuid])?;
             }
             if verb == "resume" {
@@ -135,7 +139,7 @@ impl Domain {
         };
         let inodes = here.qemu.map(|qemu| super::inodes::open_in(qemu.pid, here.disks.values()));
         let hardware = json!({ "disks": here.disks, "superseded": here.superseded, "inodes": inodes });
-        Ok(GuestStatus {
+        let status = GuestStatus {
             why: state.as_ref().filter(|state| state.is_paused()).map(|state| state.reason.clone()),
             phase: Some(here.phase),
             is_frozen: self.agent.may_be_frozen(),
@@ -144,6 +148,10 @@ impl Domain {
             uuid: Some(here.uuid.clone()),
             hardware: Some(GuestHardware::of(&hardware)?),
             ..GuestStatus::of(word)
+        };
+        Ok(match self.guest_qemu().and_then(crate::hang::stopped) {
+            Some(why) => status.hung(why),
+            None => status,
         })
     }
 }

@@ -20,6 +20,7 @@ use super::virsh::{self, Place, Revision, State, Virsh};
 use super::{Settings, moves::Sent};
 use crate::agent::GuestAgent;
 use crate::disk_move::{self, Job};
+use crate::hang::{self, Hang};
 use crate::lost_writes;
 use crate::pause::Pause;
 pub(super) use crate::reply::Phase;
@@ -109,6 +110,7 @@ pub(super) struct Domain {
     pub(super) hanging: Bounded,
     pause: Pause,
     pub(super) stall: StallGuard,
+    hang: Hang,
 
     /// Another node may have started the guest, so this one must store nothing about it on the volume.
     is_paused: bool,
@@ -133,6 +135,7 @@ impl Domain {
             tpm: TpmState::new(context.clone(), place.tpms.clone()),
             virsh: Virsh::new(&context, name, place),
             stall: StallGuard::open(&context, name),
+            hang: Hang::new(&context),
             agent: GuestAgent::open(&context.node().run_dir, name),
             context,
             settings,
@@ -175,6 +178,7 @@ impl Domain {
         (self.kills_next, self.given_back) = (false, None);
         self.agent.forget();
         self.stall.forget();
+        self.hang.forget();
         (self.pause, self.is_paused) = (Pause::default(), false);
         self.tpm.release();
         self.context.forget();
@@ -632,6 +636,20 @@ impl Domain {
         }
     }
 
+    /// The QEMU of a guest that is on this node.
+    pub(super) fn guest_qemu(&self) -> Option<Identity> {
+        self.here.as_ref().filter(|here| here.phase == Phase::Running)?.qemu
+    }
+
+    /// libvirt reports the guest of a stopped process as running.
+    fn hangs(&mut self) -> Result<bool, Failure> {
+        let Some(why) = self.guest_qemu().and_then(hang::stopped) else {
+            self.hang.forget();
+            return Ok(false);
+        };
+        self.hang.note(&why, 0, Instant::now()).map(|()| true)
+    }
+
     fn qemu_is_there(&self) -> bool {
         self.here.as_ref().and_then(|here| here.qemu).is_some_and(Identity::is_there)
     }
@@ -785,6 +803,7 @@ impl Resource for Domain {
         if self.phase() != Some(Phase::Running) {
             return self.end();
         }
+        self.hang.wake(self.guest_qemu())?;
         let until = Instant::now() + self.settings.shutdown_timeout;
         while !self.kills_next && self.stall.waits_until(until) {
             self.guard_against_stall();
@@ -829,12 +848,16 @@ impl Resource for Domain {
 
     fn resume(&mut self) -> Result<(), Failure> {
         self.is_paused = false;
+        self.hang.forget();
         self.agent.note_pause();
         self.follow_tpm();
         self.guest()?.map_or(Ok(()), |(uuid, qemu)| self.pause.end(&DomainCpus(&self.virsh, &uuid), &qemu))
     }
 
     fn looks_alive(&mut self) -> Result<(), Failure> {
+        if self.hangs()? {
+            return Ok(());
+        }
         self.guard_against_stall();
         if self.look()? {
             return Ok(());
@@ -850,6 +873,9 @@ impl Resource for Domain {
     }
 
     fn is_alive(&mut self) -> Result<(), Failure> {
+        if self.hangs()? {
+            return Ok(());
+        }
         self.guard_against_stall();
         if self.stall.is_holding() && self.qemu_is_there() {
             return self.look().map(drop);
@@ -865,6 +891,7 @@ impl Resource for Domain {
     fn control(&mut self, verb: &str, arguments: &Value) -> Result<Value, Failure> {
         self.pause.check_verb(verb)?;
         self.stall.check_verb(verb)?;
+        self.hang.before_verb(self.guest_qemu(), verb)?;
         self.verb(verb, arguments)
     }
 }
