@@ -102,7 +102,7 @@ fn supervise_helper<T: DeserializeOwned>(
     let mut command = if is_long { Scope::Helper("task").command(csvctl) } else { Command::new(csvctl) };
     command.arg("--config").arg(node.config_path()).arg("file-helper");
     // `node stop` does not wait for the files of a process that has this variable.
-    command.env(HOST_VARIABLE, "task");
+    command.env(HOST_VARIABLE, csv_types::groups::TASK_HOST);
     let mut helper = programs::start(&mut command, &job)?.trusted();
     let group = helper.pid();
     let mut watch = StallWatch::new(Instant::now());
