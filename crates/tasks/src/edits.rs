@@ -5,7 +5,7 @@ use crate::sites::records::{TestVm, VmRecord};
 use crate::{Result, convert, names, refusal};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::policy::Failback;
-use csv_api_client::model::{GroupSpec, Problem, ResourcePolicySpec, ResourceSpec};
+use csv_api_client::model::{GroupSpec, Problem, Remedy, ResourcePolicySpec, ResourceSpec};
 use csv_cluster::db::{self, ClusterDb, Command, NewResource, ResourceChange, ResourcePolicy, ResourceState};
 use csv_vm::{qemu, vm_copy};
 use std::collections::BTreeMap;
@@ -160,8 +160,8 @@ pub fn check_stopped(db: &ClusterDb, vm: &db::Resource) -> Result<()> {
         | ResourceState::Failed
         | ResourceState::Unknown => return Ok(()),
     };
-    let next = format!("Stop it first, for example with `csvctl vm stop {}`.", vm.name);
-    Err(Problem::new(ProblemKind::Conflict, format!("{} is {state}", vm.name), &next))
+    Err(Problem::new(ProblemKind::Conflict, format!("{} is {state}", vm.name), "First {}.")
+        .with_remedy(Remedy::StopVm { vm: vm.name.clone() }))
 }
 
 /// A VM that shares its group with another is started and stopped without the group.
@@ -181,11 +181,7 @@ pub fn removal(db: &ClusterDb, machine: &db::Resource) -> Result<Vec<Command>> {
     rehearse(db, &commands).map_err(|problem| match owner {
         Some(owner) => {
             let detail = format!("{name} is {} on {}", machine.status.state, db.node_name(owner));
-            Problem::new(
-                problem.kind,
-                detail,
-                &format!("Stop it first, for example with `csvctl vm stop {name}`."),
-            )
+            Problem::new(problem.kind, detail, "First {}.").with_remedy(Remedy::StopVm { vm: name.clone() })
         }
         None => problem,
     })?;

@@ -6,7 +6,7 @@ use crate::snapshots::store::Filter;
 use crate::worker::in_helper;
 use crate::{Backend, Result, backups, names};
 use csv_api_client::model::ProblemKind;
-use csv_api_client::model::{Directory, DirectoryQuery, Problem};
+use csv_api_client::model::{Directory, DirectoryQuery, Problem, Remedy};
 use csv_cluster::db::{ClusterDb, Command, Volume};
 use csv_file_helper::files::Operation;
 use serde::{Deserialize, Serialize};
@@ -107,6 +107,7 @@ pub fn check_removal(node: &dyn Backend, volume: &Volume, is_forced: bool) -> Re
         }
         Some(_) | None => return Ok(contents.map(|found| found.summary).unwrap_or_default()),
     };
-    let next = format!("Bring it online and {remedy}, or remove it anyway with --force.");
-    Err(Problem::refusal(ProblemKind::Conflict, format!("cannot remove {name}: {why}"), &next))
+    let next = format!("Bring it online and {remedy}, or {{}} to remove it anyway.");
+    Err(Problem::refusal(ProblemKind::Conflict, format!("cannot remove {name}: {why}"), &next)
+        .with_remedy(Remedy::ForceRemoval))
 }

@@ -62,8 +62,21 @@ impl Site {
     }
 
     pub(crate) async fn browser_by_token(&self, asked: &Asked) -> Result<Response> {
-        let credential: Credential = asked.json()?;
-        let _valid: Session = self.csvd.session(Method::GET, asked.from, &credential.token, &()).await?;
+        let mut credential: Credential = asked.json()?;
+        credential.token = csv_types::input::trim(&credential.token).to_owned();
+        let invalid = || {
+            let next = "Paste the whole token, or ask an administrator for a new one.";
+            Problem::new(ProblemKind::NotSignedIn, "the token is not valid", next)
+        };
+        // Other characters could not be sent in a header.
+        if credential.token.is_empty() || !credential.token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(invalid());
+        }
+        let session = self.csvd.session::<Session>(Method::GET, asked.from, &credential.token, &()).await;
+        session.map_err(|problem| match problem.kind == ProblemKind::NotSignedIn {
+            true => Problem { next: invalid().next, ..problem },
+            false => problem,
+        })?;
         Ok(signed_in(&credential))
     }
 

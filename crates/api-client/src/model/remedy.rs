@@ -29,6 +29,8 @@ pub enum Remedy {
     Merge,
     /// Replace a computer account in Active Directory.
     ReplaceAccount,
+    /// Finish a purge without the volumes, directories and sites that cannot be reached.
+    SkipUnreachable,
     /// Restore a backup as another VM.
     NewName,
     ChooseVolume,
@@ -52,6 +54,9 @@ pub enum Remedy {
         vm: String,
     },
     RenameVm {
+        vm: String,
+    },
+    RemoveVm {
         vm: String,
     },
     DiscardSaved {
@@ -102,9 +107,11 @@ impl Remedy {
         let field = |field: &str, option: &str| (format!("set `{field}`"), format!("add {option}"));
         let command = |words: String, command: String| (words, format!("run `csvctl {command}`"));
         match self {
-            Self::DespiteGuests | Self::ForceRemoval | Self::Overwrite | Self::ForceFailover => {
-                switch("force")
-            }
+            Self::DespiteGuests
+            | Self::ForceRemoval
+            | Self::Overwrite
+            | Self::ForceFailover
+            | Self::SkipUnreachable => switch("force"),
             Self::ClearKeys => switch("clear_keys"),
             Self::WithoutReservations => switch("without_reservations"),
             Self::AcceptLoss => switch("accept_loss"),
@@ -128,6 +135,9 @@ impl Remedy {
             Self::StartVm { vm } => command(format!("start the VM `{vm}`"), format!("vm start {vm}")),
             Self::StopVm { vm } => command(format!("stop the VM `{vm}`"), format!("vm stop {vm}")),
             Self::RenameVm { vm } => command(format!("rename the VM `{vm}`"), format!("vm rename {vm} NAME")),
+            Self::RemoveVm { vm } => {
+                command(format!("remove the VM `{vm}`"), format!("vm remove {vm} --disks"))
+            }
             Self::DiscardSaved { vm } => command(
                 format!("discard the saved state of `{vm}`"),
                 format!("vm control {vm} discard-saved"),

@@ -105,6 +105,9 @@ pub struct FailoverStep {
     /// Why it would be refused, and what to do.
     #[serde(default)]
     pub refusal: Option<String>,
+    /// The remedies that `refusal` mentions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remedies: Vec<super::Advice>,
     /// Its site responds, and would send its last writes. Otherwise those since the replica would be lost.
     #[serde(default)]
     pub lossless: bool,

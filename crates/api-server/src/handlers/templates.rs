@@ -4,7 +4,7 @@ use super::batches::{self, Batch, Selection};
 use super::vms;
 use crate::Result;
 use crate::call::Call;
-use csv_api_client::model::{Change, Deployment, Problem, ProblemKind, TemplateSpec};
+use csv_api_client::model::{Change, Deployment, Problem, ProblemKind, Remedy, TemplateSpec};
 use csv_cluster::db::{ClusterDb, FLEET_LEVEL, Resource};
 use csv_tasks::kinds::clone_vm::{CloneVm, Deployed};
 use csv_tasks::kinds::make_template::MakeTemplate;
@@ -85,12 +85,12 @@ pub(crate) fn deploy(call: &Call, order: Deployment) -> Result<Change> {
     let db = call.fresh_db()?;
     let template = vms::named(&db, call)?;
     if !template.is_template() {
-        let next = format!("Make it one with `csvctl vm template {}`.", template.name);
         return Err(Problem::new(
             ProblemKind::Conflict,
             format!("{} is not a template", template.name),
-            &next,
-        ));
+            "To make it one, {}.",
+        )
+        .with_remedy(Remedy::Convert { vm: template.name.clone(), to_template: true }));
     }
     let vms = templates::deployment(&db, template, &order)?;
     rehearse(call, &db, template, &vms)?;

@@ -5,7 +5,7 @@ use super::{Removal, remote};
 use crate::runner::Job;
 use crate::sites::records::VmRecord;
 use crate::{Backend, Result, Running, backups, names};
-use csv_api_client::model::{Problem, ProblemKind, Purged};
+use csv_api_client::model::{Problem, ProblemKind, Purged, Remedy};
 use csv_cluster::db::Claim;
 use std::collections::BTreeSet;
 use uuid::Uuid;
@@ -34,8 +34,9 @@ impl Purge {
             Some(vm) => Err(Problem::new(
                 ProblemKind::Conflict,
                 format!("cannot purge {}: it exists, and no removed VM of that name has copies", vm.name),
-                &format!("Remove it first with `csvctl vm remove {} --disks`.", vm.name),
-            )),
+                "First {}.",
+            )
+            .with_remedy(Remedy::RemoveVm { vm: vm.name.clone() })),
             None => {
                 Ok(Some(purge)
                     .filter(|_| !search.vms.is_empty() || !search.unlisted.is_empty() && !is_forced))
@@ -103,8 +104,8 @@ impl Purge {
         }
         let detail =
             format!("{name} may have more copies: {}", names::told(unreached.iter().map(String::as_str)));
-        let next = "Make that available, and repeat the purge. If it is lost for good, use --force.";
-        Err(Problem::new(ProblemKind::Conflict, detail, next))
+        let next = "Make that available, and repeat the purge. If it is lost for good, {}.";
+        Err(Problem::new(ProblemKind::Conflict, detail, next).with_remedy(Remedy::SkipUnreachable))
     }
 }
 

@@ -9,7 +9,9 @@ use crate::snapshots::replica_set::{ReplicaSet, place_of};
 use crate::snapshots::sets::{Inventory, Part};
 use crate::snapshots::store::Filter;
 use crate::{Backend, Result, names};
-use csv_api_client::model::{FailoverAction, FailoverStep, Problem, ProblemKind, RosterVm, SiteFailover};
+use csv_api_client::model::{
+    FailoverAction, FailoverStep, Problem, ProblemKind, Remedy, RosterVm, SiteFailover,
+};
 use csv_api_client::text::rfc3339;
 use csv_cluster::db::{ClusterDb, GroupPolicy};
 use csv_cluster::groups::manager::GroupView;
@@ -85,19 +87,20 @@ impl Candidate {
             _ if order.force == Some(true) || order.test == Some(true) => return Ok(()),
             (Contact::Heard(_), _) if self.reported().is_some_and(|vm| vm.is_saved) => (
                 "it is saved, and its memory cannot be moved".to_owned(),
-                "Start it at its site, or discard its saved state.",
+                "Start it at its site, or discard its saved state.".to_owned(),
             ),
             (Contact::Never, _) => (
                 "its site does not know of this replica, and may be running it".to_owned(),
-                "Make sure that it is stopped there, and add --force.",
+                format!("Make sure that it is stopped there, and {}.", Remedy::ForceFailover),
             ),
             (Contact::Silent, Some(at)) => (
                 format!("it ran until {}, but its replica is from {}", rfc3339(at), rfc3339(taken_unix_ms)),
-                "Start the other site to move it with all writes, or add --accept-loss.",
+                format!("Start the other site to move it with all writes, or {}.", Remedy::AcceptLoss),
             ),
             (Contact::Needless | Contact::Heard(_) | Contact::Silent, _) => return Ok(()),
         };
-        Err(Problem::new(ProblemKind::Conflict, detail, next))
+        Err(Problem::new(ProblemKind::Conflict, detail, &next)
+            .recognizing([Remedy::ForceFailover, Remedy::AcceptLoss]))
     }
 
     /// The volumes that have its newest replica, by those at its site.
@@ -177,6 +180,7 @@ impl Candidate {
             vm: self.name.clone(),
             action: refusal.map_or(self.action(db, contact), |_| FailoverAction::Refused),
             refusal: refusal.map(|problem| format!("{}. {}", problem.detail, problem.next)),
+            remedies: refusal.map(|problem| problem.remedies.clone()).unwrap_or_default(),
             lossless: matches!(contact, Contact::Heard(_)),
             replica: newest.map(|set| set.label().name.clone()),
             replica_unix_ms: newest.map(|set| set.label().created_unix_ms),
