@@ -70,11 +70,15 @@ pub(crate) fn secret(given: String) -> anyhow::Result<String> {
 
 /// Reads a text that the user supplies, such as a certificate or a request body.
 pub(crate) fn read_text(from: impl Read) -> std::io::Result<String> {
+    Ok(input::decode(&read_bytes(from)?)?)
+}
+
+pub(crate) fn read_bytes(from: impl Read) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if from.take(TEXT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)? > TEXT_BYTES_MAX {
         return Err(std::io::Error::other(format!("it has more than {TEXT_BYTES_MAX} bytes")));
     }
-    Ok(input::decode(&bytes)?)
+    Ok(bytes)
 }
 
 /// Pairs as a map. What is a secret may be given as `-`, see [`secret`].

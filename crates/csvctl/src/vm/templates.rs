@@ -1,10 +1,11 @@
 //! `csvctl vm template` and `deploy`.
 
 use crate::api::{Api, path};
-use crate::args::read_file;
+use crate::args::{read_bytes, read_file};
 use crate::output::either;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use csv_api_client::model::{Deployment, TemplateSpec, VmClone};
+use csv_vm::qemu::cloud_init::compressed_user_data;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, clap::Args)]
@@ -54,7 +55,7 @@ pub(crate) struct DeployArgs {
     /// File with public SSH keys for that user; may be repeated.
     #[arg(long, value_name = "FILE")]
     ssh_key: Vec<PathBuf>,
-    /// User data for cloud-init, such as a #cloud-config document or a script.
+    /// User data, such as a #cloud-config document or a script; may be compressed with gzip.
     #[arg(long, value_name = "FILE")]
     user_data: Option<PathBuf>,
     /// Start them, and wait until they are running.
@@ -84,10 +85,20 @@ pub(super) fn convert(
 }
 
 /// An empty file is a mistake, and would leave the guests without what it was meant to hold.
-fn read(file: &Path) -> Result<String> {
-    let text = read_file(file)?;
+fn filled(file: &Path, text: String) -> Result<String> {
     ensure!(!text.trim().is_empty(), "{} is empty", file.display());
     Ok(text)
+}
+
+fn read(file: &Path) -> Result<String> {
+    filled(file, read_file(file)?)
+}
+
+fn read_user_data(file: &Path) -> Result<String> {
+    let text = std::fs::File::open(file).and_then(read_bytes).and_then(|bytes| {
+        compressed_user_data(&bytes).map_or_else(|| Ok(csv_types::input::decode(&bytes)?), Ok)
+    });
+    filled(file, text.with_context(|| format!("cannot read {}", file.display()))?)
 }
 
 pub(super) fn deploy(api: &Api, args: DeployArgs) -> Result<()> {
@@ -102,7 +113,7 @@ pub(super) fn deploy(api: &Api, args: DeployArgs) -> Result<()> {
         network_config: args.network_config.as_deref().map(read).transpose()?,
         user: args.user,
         ssh_keys: (!keys.is_empty()).then(|| Vec::from_iter(keys.iter().map(|text| text.trim())).join("\n")),
-        user_data: args.user_data.as_deref().map(read).transpose()?,
+        user_data: args.user_data.as_deref().map(read_user_data).transpose()?,
         start: Some(args.start),
     };
     let change = api.attempt("POST", &path("vms", &args.template, "/deployments"), &order)?;
