@@ -6,6 +6,8 @@
 //! [`check_edit`] refuses the files that a guest would drop. It applies to what a user enters, and not to what is stored, so that every
 //! VM can still be started, edited and restored.
 
+#[cfg(test)]
+mod differential;
 mod fault;
 mod jinja;
 mod keys;

@@ -88,6 +88,7 @@ mod drives;
 mod edit;
 mod firmware;
 pub(crate) mod foreign;
+pub mod guest_addresses;
 mod heartbeat;
 mod hotplug;
 pub(crate) mod inodes;
