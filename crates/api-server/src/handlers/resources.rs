@@ -84,6 +84,8 @@ fn check_vm(call: &Call, db: &ClusterDb, after: &ClusterDb) -> Result<Vec<String
     let kept = old.map(files).unwrap_or_default();
     let added = Vec::from_iter(files(new).into_iter().filter(|file| !kept.contains(file)));
     check_template(call, old, new, files(new) == kept)?;
+    qemu::cloud_init::check_edit(&old.map(|old| old.properties.clone()).unwrap_or_default(), &new.properties)
+        .map_err(Problem::invalid)?;
     added.iter().try_for_each(|file| paths::check_image(call.node(), file))?;
     let mut warnings = Vec::new();
     if is_wanted(after, new) && !(added.is_empty() && old.is_some_and(|old| is_wanted(db, old))) {

@@ -53,6 +53,7 @@ fn rehearse(call: &Call, db: &ClusterDb, template: &Resource, vms: &[(String, Se
     let mut properties = template.properties.clone();
     properties.retain(|key, _| !key.starts_with(cloud_init::PREFIX));
     properties.extend(settings.clone());
+    cloud_init::check_edit(&Settings::new(), &properties).map_err(Problem::invalid)?;
     call.rehearsal(vec![name.clone()])
         .order_all(db, edits::definition(db, name, &template.kind, properties)?)
         .map(drop)
