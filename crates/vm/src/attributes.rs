@@ -44,6 +44,20 @@ pub fn xattrs_of(file: &File) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     names.into_iter().map(read).collect()
 }
 
+/// Keeps other users from a VM's regular file if everyone could use it. A group that was given more than everyone keeps that.
+///
+/// # Errors
+/// The mode cannot be read or set.
+pub fn make_private(file: impl std::os::fd::AsFd) -> io::Result<()> {
+    let mode = rustix::fs::fstat(&file)?.st_mode;
+    let (group, others) = (mode >> 3 & 0o7, mode & 0o7);
+    if others == 0 || !rustix::fs::FileType::from_raw_mode(mode).is_file() {
+        return Ok(());
+    }
+    let kept = if group & !others == 0 { 0o7700 } else { 0o7770 };
+    Ok(rustix::fs::fchmod(file, rustix::fs::Mode::from_raw_mode(mode & kept))?)
+}
+
 impl Attributes {
     /// Those that a file has now.
     ///
@@ -162,5 +176,15 @@ mod tests {
             [path.parent().unwrap(), &path].map(|path| path.metadata().unwrap().mode() & 0o777)
         };
         assert_eq!([modes("new/a"), modes("public/a")], [[0o700, 0o644], [0o755, 0o600]]);
+    }
+
+    #[test]
+    fn only_what_everyone_could_use_is_made_private() {
+        let file = tempfile::tempfile().unwrap();
+        for (before, after) in [(0o644, 0o600), (0o666, 0o600), (0o664, 0o660), (0o640, 0o640)] {
+            file.set_permissions(PermissionsExt::from_mode(before)).unwrap();
+            make_private(&file).unwrap();
+            assert_eq!(file.metadata().unwrap().mode() & 0o7777, after, "{before:o}");
+        }
     }
 }

@@ -1,10 +1,11 @@
 //! The marks on the disks of a template, and on the directories of the VMs that are made from it. Copies keep both.
 
+use super::volume::At;
 use csv_types::snapshot::TEMPLATE_ATTRIBUTE;
 use csv_vm::attributes::Attributes;
 use rustix::io::Errno;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 const DIRECTORY_ATTRIBUTE: &str = "user.csv-vm-directory.1";
 
@@ -30,6 +31,25 @@ pub fn as_own_directory(mut like: Attributes) -> Attributes {
     // The value is hexadecimal.
     like.xattrs.insert(DIRECTORY_ATTRIBUTE.to_owned(), "31".to_owned());
     like
+}
+
+pub(super) fn are_free(files: &[(PathBuf, bool)]) -> super::Result<bool> {
+    files.iter().try_fold(true, |all, (file, needs_directory)| {
+        Ok(all && is_free(file, *needs_directory).at(file.display())?)
+    })
+}
+
+/// True if nothing has that path. With `needs_directory`, its directory must not be another VM's either.
+fn is_free(file: &Path, needs_directory: bool) -> io::Result<bool> {
+    match file.symlink_metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) if error.kind() != io::ErrorKind::NotADirectory => return Err(error),
+        Ok(_) | Err(_) => return Ok(false),
+    }
+    let is_own =
+        |directory: &&Path| rustix::fs::getxattr(*directory, DIRECTORY_ATTRIBUTE, &mut [0; 8][..]).is_ok();
+    let directory = file.parent().filter(|_| needs_directory).filter(is_own);
+    directory.map_or(Ok(true), |directory| Ok(directory.read_dir()?.next().is_none()))
 }
 
 /// Removes it and those above it, as far as they are empty and have the mark.

@@ -31,6 +31,10 @@ pub enum VmFilesJob {
     Captured { vms: Vec<Resource>, volumes: BTreeMap<String, bool> },
     /// `()`. Marks files as a template's disks, or removes that mark.
     Protect { files: Vec<PathBuf>, is_on: bool },
+    /// `bool`: whether a new VM can have all of these paths. Each comes with whether its directory is to be that VM's own.
+    AreFree(Vec<(PathBuf, bool)>),
+    /// `()`. Keeps other users from those that everyone could use.
+    MakePrivate(Vec<PathBuf>),
     /// `References`: those of a libvirt definition.
     References(PathBuf),
     /// `()`. Removes a directory if it is empty and was created for one VM.
@@ -115,6 +119,8 @@ pub(super) fn run(mount_dir: &Path, job: VmFilesJob) -> Result<Value> {
                 files.iter().try_for_each(|file| super::templates::protect(file, is_on).at(file.display()))?
             )
         }
+        VmFilesJob::AreFree(files) => json!(super::templates::are_free(&files)?),
+        VmFilesJob::MakePrivate(files) => json!(files.iter().try_for_each(|file| make_private(file))?),
         VmFilesJob::References(file) => {
             json!(References::of_definition(&read_definition(&file).at(file.display())?))
         }
@@ -163,6 +169,10 @@ pub(super) fn run(mount_dir: &Path, job: VmFilesJob) -> Result<Value> {
             json!(files.iter().try_for_each(|file| delete(&locator, file, mark))?)
         }
     })
+}
+
+fn make_private(file: &Path) -> Result<()> {
+    std::fs::File::open(file).and_then(csv_vm::attributes::make_private).at(file.display())
 }
 
 fn redefined(

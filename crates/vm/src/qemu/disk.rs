@@ -207,6 +207,10 @@ impl Disk {
                 .map_err(Failure::new)?;
             check_iso(&self.path, &real).map_err(Failure::Config)?;
         }
+        if !self.readonly {
+            // An image on a foreign file system may belong to another user.
+            let _kept_as_it_is = crate::attributes::make_private(&layer.file);
+        }
         let mut layers = vec![layer];
         while let Some(next) = base {
             let (layer, below) = Layer::open(&next.0, next.1, true)?;
