@@ -190,7 +190,12 @@ fn map(api: &Api, MapArgs { bridge, path, vlan, subnet, unset }: MapArgs) -> Res
         edits[kind.with_context(|| format!("the map has no entry for {name:?}"))?].insert(name, None);
     }
     for (edit, new) in edits.iter_mut().zip([bridge, path, vlan, subnet]) {
-        edit.extend(new.into_iter().map(|(there, here)| (there, Some(here))));
+        for (there, here) in new {
+            ensure!(
+                edit.insert(there.clone(), Some(here)).flatten().is_none(),
+                "{there} is mapped twice; map it once"
+            );
+        }
     }
     if edits.iter().any(|edit| !edit.is_empty()) {
         let [bridges, paths, vlans, subnets] = edits;

@@ -62,7 +62,9 @@ pub fn for_copy(db: &ClusterDb, cluster: Option<Uuid>) -> SiteMap {
 }
 
 pub fn check_bridge(name: &str) -> Result<()> {
-    if (1..=64).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/') {
+    if (1..=64).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_graphic() && !b"/=".contains(&byte))
+    {
         return Ok(());
     }
     Err(Problem::invalid(format!("{name:?} is not the name of a bridge")))
