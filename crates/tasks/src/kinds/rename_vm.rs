@@ -1,4 +1,4 @@
-//! Renames a stopped VM. Its ID, its files and the hardware that its guest sees stay the same.
+//! Renames a stopped VM. Its ID, its files, and the hardware and host name that its guest sees stay the same.
 
 use super::{Kind, Step};
 use crate::edits::{self, check_stopped};
@@ -11,7 +11,7 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::Remedy;
 use csv_cluster::db::{Claim, ClusterDb, Command, ResourceChange};
 use csv_file_helper::files::DiskStep;
-use csv_vm::qemu::IDENTITY;
+use csv_vm::qemu::{IDENTITY, cloud_copy};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -30,11 +30,14 @@ impl RenameVm {
         let (vm, RenameVm { from, to }) = (edits::named_vm(db, &self.from)?, self);
         check_stopped(db, vm)?;
         let needs_identity = vm.kind == crate::names::MACHINE && !vm.properties.contains_key(IDENTITY);
+        let host_name = cloud_copy::kept_host_name(from, &vm.properties);
+        let kept = needs_identity.then(|| (IDENTITY.to_owned(), from.clone())).into_iter().chain(host_name);
         let change = ResourceChange {
-            properties: [(IDENTITY.to_owned(), Some(from.clone()))].into(),
+            properties: kept.map(|(key, value)| (key, Some(value))).collect(),
             ..Default::default()
         };
-        let identity = needs_identity.then(|| Command::ResourceSet { name: from.clone(), change });
+        let identity =
+            (!change.properties.is_empty()).then(|| Command::ResourceSet { name: from.clone(), change });
         // The copy of a test is an ordinary VM from now on.
         let kept = TestVm::of(db, db.vm_id(vm)).map(|_| TestVm::removed(db.vm_id(vm)));
         Ok(identity

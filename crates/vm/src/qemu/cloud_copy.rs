@@ -82,6 +82,14 @@ pub fn readdress(properties: &mut Properties, mut map: impl FnMut(IpAddr) -> IpA
     }
 }
 
+/// The setting with which the guest of the VM `name` keeps its host name when the VM is renamed, if it needs one.
+#[must_use]
+pub fn kept_host_name(name: &str, properties: &Properties) -> Option<(String, String)> {
+    let follows_name =
+        Config::read(properties).ok()?.cloud_init.is_some() && !properties.contains_key(HOSTNAME);
+    follows_name.then(|| (HOSTNAME.to_owned(), host_name_of(name)))
+}
+
 /// Makes the guest of `copy` see the host name and the instance of `original`, which is the VM `name` of `cluster`.
 pub fn keep_instance(copy: &mut Properties, (cluster, name): (&str, &str), original: &Properties) {
     let Ok(config) = Config::read(original) else { return };
