@@ -145,6 +145,8 @@ fn checked(daemon: &Daemon, mut command: Command) -> Result<Command> {
     {
         bail!("another request has changed the witness; check `csvctl quorum show`, and try again");
     }
+    // An operation has checked its addresses while it could still be undone.
+    let is_step = command.parts_mut().iter().any(|part| matches!(part, Command::Operation(_)));
     for part in command.parts_mut() {
         canonical::names(&engine.db.read(), part)?;
         let kind_of = |name: &str| engine.db.read().resources.get(name).map(|resource| resource.kind.clone());
@@ -152,6 +154,9 @@ fn checked(daemon: &Daemon, mut command: Command) -> Result<Command> {
         properties::complete_new(&engine.db.read(), &daemon.config.state_dir, part);
         *part = properties::complete_edit(&engine.db.read(), part.clone());
         daemon.block_on(properties::check_resource(&engine, part)).map_err(BadProperties)?;
+        if !is_step {
+            properties::check_addresses(&engine.db.read(), part).map_err(BadProperties)?;
+        }
     }
     Ok(command)
 }

@@ -1,5 +1,6 @@
 //! The commands that make groups, resources and VMs match what is wanted.
 
+use crate::addresses::InUse;
 use crate::sites::order::Unmet;
 use crate::sites::records::{TestVm, VmRecord};
 use crate::{Result, convert, names, refusal};
@@ -230,11 +231,22 @@ pub fn definition(
     .concat())
 }
 
-/// Refuses commands that the database would refuse for another reason than a claim, before any file is changed.
+/// Refuses commands that the database would refuse for another reason than a claim, or that give a resource an address in use,
+/// before any file is changed.
 pub fn rehearse(db: &ClusterDb, commands: &[Command]) -> Result<()> {
     let mut copy = ClusterDb { operations: Default::default(), ..db.clone() };
     commands
         .iter()
         .try_for_each(|command| copy.apply(&command.clone().by(csv_types::NodeId(0), 0)).map(drop))
-        .map_err(refusal)
+        .map_err(refusal)?;
+    let edited = commands.iter().filter_map(|command| {
+        if let Command::ResourceAdd { resource: NewResource { name, .. } }
+        | Command::ResourceSet { name, .. } = command
+        {
+            copy.resources.get(name)
+        } else {
+            None
+        }
+    });
+    edited.into_iter().try_for_each(|resource| InUse::of(db).check(resource.into()))
 }

@@ -5,6 +5,7 @@
 //!                                        └── adoption, when its driver is lost ──┘
 //! ```
 
+pub mod addresses;
 pub mod adoption;
 mod backend;
 pub mod backing;

@@ -249,6 +249,7 @@ pub fn check_start(
     for vm in names::resources_of(db, group).filter(is_started) {
         node.check_unclaimed(db, |claim| claim.vm() == Some(&vm.name) && !crate::edits::is_wanted(db, vm))?;
         warnings.extend(check_writes(node, vm)?);
+        crate::addresses::check_start(db, vm)?;
         crate::sites::custody::check_answered(db, vm)?;
     }
     Ok(warnings)

@@ -72,10 +72,10 @@ impl MakeTemplate {
             users.without(|user| matches!(user, User::Backing(_) | User::Snapshot(_))).check()?;
         }
         let properties = [(TEMPLATE.to_owned(), self.is_on.then(|| "true".to_owned()))].into();
-        task.commit_with([Command::ResourceSet {
-            name: self.name.clone(),
-            change: ResourceChange { properties, ..Default::default() },
-        }]);
+        let change = ResourceChange { properties, ..Default::default() };
+        let commands = [Command::ResourceSet { name: self.name.clone(), change }];
+        crate::edits::rehearse(&*task.node().fresh_db()?, &commands)?;
+        task.commit_with(commands);
         Ok(Flow::Next)
     }
 

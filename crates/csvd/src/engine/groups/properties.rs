@@ -6,16 +6,16 @@
 use super::migrate;
 use super::migrate::GroupRequest;
 use crate::engine::Engine;
-use anyhow::{Context, Result, bail};
-use csv_cluster::db::{ClusterDb, Command, LibraryType};
-use csv_resource_host::api::{Form, Property, TypeInfo, address_with_prefix, check_properties};
+use anyhow::{Context, Result, anyhow, bail};
+use csv_cluster::db::{ClusterDb, Command, LibraryType, NewResource};
+use csv_resource_host::api::{Form, Property, TypeInfo, check_properties};
 use csv_resource_host::host::public_refusal;
 use csv_resource_host::types;
+use csv_tasks::addresses::{Candidate, InUse};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-const ADDRESS: &str = "IPAddress";
 /// For another node to check.
 const ASK_LIMIT: Duration = Duration::from_secs(10);
 
@@ -143,26 +143,16 @@ pub(crate) fn complete_new(db: &ClusterDb, state_dir: &std::path::Path, command:
     }
 }
 
-/// Refuses an address that a node or another resource has.
-fn check_address(db: &ClusterDb, command: &Command, properties: &BTreeMap<String, String>) -> Result<()> {
-    let address =
-        |properties: &BTreeMap<String, String>| Some(address_with_prefix(properties.get("address")?)?.0);
-    let name = if let Command::ResourceSet { name, .. } = command { Some(name) } else { None };
-    let before = name.and_then(|name| address(&db.resources.get(name)?.properties));
-    let Some(wanted) = address(properties).filter(|wanted| Some(*wanted) != before) else { return Ok(()) };
-    if let Some(node) = db.nodes.values().find(|node| node.addr == wanted) {
-        bail!("address: {wanted} is the address of node {}; choose an unused one", node.name);
-    }
-    let has_it =
-        |of: &&csv_cluster::db::Resource| of.kind == ADDRESS && address(&of.properties) == Some(wanted);
-    if let Some(other) = db.resources.values().find(has_it) {
-        bail!(
-            "address: {wanted} belongs to resource {} of group {}; choose an unused one",
-            other.name,
-            other.group
-        );
-    }
-    Ok(())
+/// Refuses an address that is in use.
+pub(crate) fn check_addresses(db: &ClusterDb, command: &Command) -> Result<()> {
+    let (Command::ResourceAdd { resource: NewResource { name, .. } } | Command::ResourceSet { name, .. }) =
+        command
+    else {
+        return Ok(());
+    };
+    let Some((kind, properties)) = to_check(db, command) else { return Ok(()) };
+    let checked = InUse::of(db).check_choice(Candidate { name, kind: &kind, properties: &properties });
+    checked.map_err(|problem| anyhow!("{}. {}", problem.detail, problem.next.trim_end_matches('.')))
 }
 
 /// Refuses what a resource's type does not take.
@@ -170,9 +160,6 @@ pub(crate) async fn check_resource(engine: &Arc<Engine>, command: &Command) -> R
     let (kind, properties, library) = {
         let db = engine.db.read();
         let Some((kind, properties)) = to_check(&db, command) else { return Ok(()) };
-        if kind == ADDRESS {
-            check_address(&db, command, &properties)?;
-        }
         let library = db.types.get(&kind).map(of_library);
         (kind, properties, library)
     };
