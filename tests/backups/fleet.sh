@@ -26,6 +26,7 @@ is_protected_template() {
 a_vm_becomes_a_template() {
     add_guest base --set nic=user --start
     within 60 has_booted base 1
+    equal "$(stat -c %a $V/base.img)" 600
     refused 'stop' vm template base
     csvctl vm snapshot base s
     csvctl vm template base --as early --snapshot s
@@ -48,6 +49,14 @@ deployed_vms_share_its_blocks() {
     equal "$(space Volume1 '.vms | map(select(.vm | startswith("web")) | .own_bytes >= 1048576) | tojson')" '[true,false]'
     equal "$(space Volume2 '"\(.own_bytes) \(.shared_bytes / 1048576 | round)"')" '0 4'
     refused 'has the address 10.0.0.12 already' vm deploy base late --address 10.0.0.12/24
+    csvctl vm deploy base web --count 3 --address 10.0.0.11/24 --gateway 10.0.0.1
+    equal "$(property web3 cloud_address)" 10.0.0.13/24
+    refused 'has the address 10.0.0.12 already' vm set web3 --set cloud_address=10.0.0.12/24
+    csvctl vm rename web3 old
+    csvctl vm deploy base web --first 3 --memory 48 --disk-size 16M --add-disk 1G
+    csvctl vm clone old twin
+    equal "$(property old cloud_hostname) $(property twin cloud_address) $(disk twin)" "web3 null $V/twin/twin.img"
+    equal "$(property web3 memory_mib) $(stat -c '%a %s' $V/web3-2/* | xargs)" '48 600 1073741824 600 16777216'
     csvctl vm start web2
     within 60 has_booted web2 2
     csvctl vm move web2 --live

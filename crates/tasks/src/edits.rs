@@ -1,6 +1,7 @@
 //! The commands that make groups, resources and VMs match what is wanted.
 
 use crate::addresses::InUse;
+use crate::deployment::Lineage;
 use crate::sites::order::Unmet;
 use crate::sites::records::{TestVm, VmRecord};
 use crate::{Result, convert, names, refusal};
@@ -178,6 +179,7 @@ pub fn removal(db: &ClusterDb, machine: &db::Resource) -> Result<Vec<Command>> {
     commands.extend(is_alone.then(|| Command::GroupRemove { name: machine.group.clone() }));
     commands.extend(TestVm::of(db, db.vm_id(machine)).map(|_| TestVm::removed(db.vm_id(machine))));
     commands.extend(Unmet::of(db, db.vm_id(machine)).map(|_| Unmet::removed(db.vm_id(machine))));
+    commands.extend(Lineage::of(db, db.vm_id(machine)).map(|_| Lineage::removed(db.vm_id(machine))));
     let owner = named_group(db, &machine.group)?.owner.filter(|_| is_alone || is_active(db, machine));
     rehearse(db, &commands).map_err(|problem| match owner {
         Some(owner) => {

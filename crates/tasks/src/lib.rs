@@ -11,6 +11,7 @@ mod backend;
 pub mod backing;
 pub mod backup_retention;
 pub mod backups;
+pub mod deployment;
 pub mod drained;
 pub mod edits;
 pub mod effects;

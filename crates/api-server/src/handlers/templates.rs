@@ -1,17 +1,19 @@
 //! Templates, and deployments from them.
 
 use super::batches::{self, Batch, Selection};
-use super::vms;
+use super::{vm_devices, vms};
 use crate::Result;
 use crate::call::Call;
-use csv_api_client::model::{Change, Deployment, Problem, ProblemKind, Remedy, TemplateSpec};
+use csv_api_client::model::{
+    BatchOutcome, Change, Deployment, DiskKind, Problem, ProblemKind, Remedy, TemplateSpec, VmDiskSpec,
+};
 use csv_cluster::db::{ClusterDb, FLEET_LEVEL, Resource};
+use csv_tasks::deployment::{self, NewVm};
 use csv_tasks::kinds::clone_vm::{CloneVm, Deployed};
 use csv_tasks::kinds::make_template::MakeTemplate;
 use csv_tasks::snapshots::vm;
-use csv_tasks::templates::{self, Settings};
 use csv_tasks::{edits, paths};
-use csv_vm::qemu::cloud_init;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 const CLONES_AT_A_TIME: usize = 8;
@@ -42,27 +44,39 @@ fn parent(call: &Call, db: &ClusterDb, template: &Resource, typed: Option<&str>)
 }
 
 /// Checks the settings before anything is copied.
-fn rehearse(call: &Call, db: &ClusterDb, template: &Resource, vms: &[(String, Settings)]) -> Result<()> {
-    let Some((name, settings)) = vms.iter().find(|(name, _)| !db.resources.contains_key(name)) else {
-        return Err(Problem::new(
-            ProblemKind::Conflict,
-            format!("{} already exists", vms[0].0),
-            "Choose other names.",
-        ));
-    };
-    let mut properties = template.properties.clone();
-    properties.retain(|key, _| !key.starts_with(cloud_init::PREFIX));
-    properties.extend(settings.clone());
-    cloud_init::check_edit(&Settings::new(), &properties).map_err(Problem::invalid)?;
+fn rehearse(
+    call: &Call,
+    db: &ClusterDb,
+    template: &Resource,
+    NewVm { name, settings, .. }: &NewVm,
+) -> Result<()> {
+    let properties = deployment::properties(template, settings);
     call.rehearsal(vec![name.clone()])
         .order_all(db, edits::definition(db, name, &template.kind, properties)?)
         .map(drop)
 }
 
+/// The name of the template's first disk, if that has to grow to `size_mib`.
+fn disk_to_grow(call: &Call, size_mib: u32) -> Result<Option<String>> {
+    let first =
+        vm_devices::disks(call)?.into_iter().find(|disk| disk.kind == DiskKind::Disk && !disk.readonly);
+    let first = first.ok_or_else(|| Problem::invalid(format!("{} has no disk to grow", call.name())))?;
+    match first.size_bytes.map(|bytes| (bytes, bytes.cmp(&(u64::from(size_mib) << 20)))) {
+        Some((bytes, Ordering::Greater)) => Err(Problem::invalid(format!(
+            "the first disk of {} has {} MiB, and cannot shrink to {size_mib}",
+            call.name(),
+            bytes.div_ceil(1 << 20)
+        ))),
+        Some((_, Ordering::Equal)) => Ok(None),
+        Some((_, Ordering::Less)) | None => Ok(Some(first.name)),
+    }
+}
+
 struct Plan {
     template: String,
     parent: String,
-    vms: BTreeMap<String, Settings>,
+    vms: BTreeMap<String, NewVm>,
+    disks_mib: Vec<u32>,
 }
 
 impl Plan {
@@ -74,7 +88,10 @@ impl Plan {
             let (db, name) = (call.fresh_db()?, call.name());
             let deployed = Deployed {
                 directory: format!("{}/{name}", self.parent),
-                settings: self.vms[name].clone(),
+                settings: self.vms[name].settings.clone(),
+                // The first VM has them already.
+                disks_mib: if is_from_template { self.disks_mib.clone() } else { Vec::new() },
+                lineage: Some(self.vms[name].lineage.clone()),
                 is_from_template,
             };
             call.begin(&CloneVm::new(call.node(), &db, source, name.to_owned(), None)?.deployed(deployed))
@@ -93,14 +110,27 @@ pub(crate) fn deploy(call: &Call, order: Deployment) -> Result<Change> {
         )
         .with_remedy(Remedy::Convert { vm: template.name.clone(), to_template: true }));
     }
-    let vms = templates::deployment(&db, template, &order)?;
-    rehearse(call, &db, template, &vms)?;
+    let deployment::Plan { names, new, existing } = deployment::plan(&db, template, &order)?;
+    new.first().map_or(Ok(()), |first| rehearse(call, &db, template, first))?;
+    let grown = order.disk_size_mib.map_or(Ok(None), |mib| disk_to_grow(call, mib))?;
     let (parent, shares_blocks) = parent(call, &db, template, order.volume.as_deref())?;
-    let names = Vec::from_iter(vms.iter().map(|(name, _)| name.clone()));
     let title = format!("Deploy {} VMs from {}", names.len(), template.name);
-    let plan = Plan { template: template.name.clone(), parent, vms: vms.into_iter().collect() };
-    batches::in_phases(call, title, names.clone(), move |batch| {
-        let (mut rest, mut source) = (names.as_slice(), &plan.template);
+    // An interrupted deployment is completed, but a VM that has been in use is not touched.
+    let is_unused = |name: &&String| {
+        let group = db.resources.get(*name).and_then(|vm| db.groups.get(&vm.group));
+        existing.get(*name) != Some(&false)
+            && group.is_none_or(|group| group.owner.or(group.last_owner).is_none())
+    };
+    let unused = Vec::from_iter(names.iter().filter(is_unused).cloned());
+    let missing = Vec::from_iter(new.iter().map(|vm| vm.name.clone()));
+    let vms = new.into_iter().map(|vm| (vm.name.clone(), vm)).collect();
+    let plan = Plan { template: template.name.clone(), parent, vms, disks_mib: order.disks_mib };
+    batches::in_phases(call, title, names, move |batch| {
+        for (vm, _) in existing.iter().filter(|(_, is_same)| !**is_same) {
+            let warning = Some("it was deployed earlier with other settings, and keeps those".to_owned());
+            batch.adopt(vm, BatchOutcome { vm: vm.clone(), error: None, warning });
+        }
+        let (mut rest, mut source) = (missing.as_slice(), &plan.template);
         // On another volume, one VM gets a copy, and the others share its blocks.
         while let Some((first, others)) =
             rest.split_first().filter(|_| !shares_blocks && *source == plan.template)
@@ -109,8 +139,17 @@ pub(crate) fn deploy(call: &Call, order: Deployment) -> Result<Change> {
             (rest, source) = (others, if batch.has_failed(first) { source } else { first });
         }
         plan.create(batch, rest, source);
+        if let Some(disk) = grown {
+            batch.phase(&Selection::of(&unused, CLONES_AT_A_TIME, "growing the disks of"), &|call| {
+                let call = Call { names: vec![call.name().to_owned(), disk.clone()], ..call.clone() };
+                vm_devices::put_disk(
+                    &call,
+                    VmDiskSpec { size_mib: order.disk_size_mib, iops: None, mibps: None },
+                )
+            });
+        }
         if order.start == Some(true) {
-            batch.phase(&Selection::of(&names, STARTS_AT_A_TIME, "starting"), &vms::start);
+            batch.phase(&Selection::of(&unused, STARTS_AT_A_TIME, "starting"), &vms::start);
         }
         Ok(())
     })

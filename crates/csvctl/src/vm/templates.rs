@@ -4,7 +4,8 @@ use crate::api::{Api, path};
 use crate::args::{read_bytes, read_file};
 use crate::output::either;
 use anyhow::{Context, Result, ensure};
-use csv_api_client::model::{Deployment, TemplateSpec, VmClone};
+use csv_api_client::model::{Deployment, TemplateSpec, Vm, VmClone};
+use csv_types::input::Unit;
 use csv_vm::qemu::cloud_init::compressed_user_data;
 use std::path::{Path, PathBuf};
 
@@ -31,9 +32,27 @@ pub(crate) struct DeployArgs {
     /// Names of the new virtual machines, which are also their host names.
     #[arg(value_name = "VM", required = true)]
     vms: Vec<String>,
-    /// Create this many for each name, numbered from 1.
+    /// Create this many for each name, with a number after it. Those that are already deployed are left as they are.
     #[arg(long)]
     count: Option<u32>,
+    /// First number [default: 1].
+    #[arg(long, value_name = "NUMBER")]
+    first: Option<u32>,
+    /// Memory in MiB, or with a unit such as 4G [default: the template's].
+    #[arg(long, value_name = "MIB", value_parser = Unit::Mib.parser::<u32>())]
+    memory: Option<u32>,
+    /// Number of virtual CPUs [default: the template's].
+    #[arg(long, value_name = "COUNT")]
+    cpus: Option<u32>,
+    /// Grow the first disk to this size, in MiB or with a unit such as 40G.
+    #[arg(long, value_name = "MIB", value_parser = Unit::Mib.parser::<u32>())]
+    disk_size: Option<u32>,
+    /// Add an empty, thin disk of this size; may be repeated.
+    #[arg(long, value_name = "MIB", value_parser = Unit::Mib.parser::<u32>())]
+    add_disk: Vec<u32>,
+    /// VLAN of the first network card, or 0 for none [default: the template's].
+    #[arg(long, value_name = "ID")]
+    vlan: Option<u16>,
     /// Volume or subvolume for their directories [default: the template's volume].
     #[arg(long)]
     volume: Option<String>,
@@ -58,7 +77,7 @@ pub(crate) struct DeployArgs {
     /// User data, such as a #cloud-config document or a script; may be compressed with gzip.
     #[arg(long, value_name = "FILE")]
     user_data: Option<PathBuf>,
-    /// Start them, and wait until they are running.
+    /// Start those that have never run, and wait until they are running.
     #[arg(long)]
     start: bool,
 }
@@ -106,6 +125,12 @@ pub(super) fn deploy(api: &Api, args: DeployArgs) -> Result<()> {
     let order = Deployment {
         vms: args.vms,
         count: args.count,
+        first: args.first,
+        memory_mib: args.memory,
+        cpus: args.cpus,
+        disk_size_mib: args.disk_size,
+        disks_mib: args.add_disk,
+        vlan: args.vlan,
         volume: args.volume,
         address: args.address,
         gateway: args.gateway,
@@ -117,5 +142,7 @@ pub(super) fn deploy(api: &Api, args: DeployArgs) -> Result<()> {
         start: Some(args.start),
     };
     let change = api.attempt("POST", &path("vms", &args.template, "/deployments"), &order)?;
-    super::batch::report(api, change, |_| either(args.start, "running", "created"))
+    let vms: Vec<Vm> = if args.start { api.get("/v1/vms").unwrap_or_default() } else { Vec::new() };
+    let runs = |name: &str| vms.iter().any(|vm| vm.name == name && vm.state == "running");
+    super::batch::report(api, change, |name| either(runs(name), "running", "deployed"))
 }

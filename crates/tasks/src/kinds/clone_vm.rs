@@ -1,24 +1,27 @@
 //! Creates a stopped copy of a VM, of one of its snapshots, or of a template.
 
-use super::{Kind, Step, staged};
+use super::new_copy::{self, Original};
+use super::{Kind, Step, restore_vm, staged};
+use crate::addresses::{self, Candidate};
+use crate::deployment::{Lineage, Settings};
 use crate::edits::{self, named_vm};
 use crate::machine::Flow;
+use crate::sites::records::VmRecord;
 use crate::snapshots::sets::{self, Inventory};
 use crate::snapshots::vm;
-use crate::templates::{self, Settings};
 use crate::worker::{SHORT_LIMIT_S, in_helper};
-use crate::{Backend, Result, Running, names, paths};
+use crate::{Backend, Result, Running, names, paths, templates};
 use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
-use csv_cluster::db::{Access, Claim, ClusterDb, Volume};
-use csv_file_helper::files::{Operation, Staged, VmFilesJob, as_own_directory};
+use csv_cluster::db::{Access, Claim, ClusterDb, Command, Volume};
+use csv_file_helper::files::{ImageJob, Operation, Staged, VmFilesJob, as_own_directory};
 use csv_types::groups::TEMPLATE;
 use csv_types::snapshot::{DIRECTORY, RefusalKind, VmLabel};
-use csv_vm::qemu::cloud_init;
+use csv_vm::qemu::{self, cloud_init};
 use csv_vm::vm_copy::{self, Renames};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct CloneVm {
@@ -40,14 +43,26 @@ pub struct CloneVm {
     is_template: bool,
     #[serde(default)]
     deployed: Option<Deployed>,
+    /// The keys of the `files` that get a directory of their own.
+    #[serde(default)]
+    with_directory: BTreeSet<String>,
+    /// The empty disks that a deployed VM gets, with their sizes in bytes.
+    #[serde(default)]
+    new_disks: Vec<(u64, Staged)>,
 }
 
 /// What a VM from a template gets.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Deployed {
-    /// The absolute path of the directory for its files.
+    /// The absolute path of the directory for its files, if that is free.
     pub directory: String,
+    /// They replace all of the source's cloud-init settings, and those of its other properties that they name.
     pub settings: Settings,
+    /// The sizes of further, empty disks.
+    #[serde(default)]
+    pub disks_mib: Vec<u32>,
+    #[serde(default)]
+    pub lineage: Option<Lineage>,
     /// Otherwise the source is the first VM of the deployment, which has copied the template to their volume.
     pub is_from_template: bool,
 }
@@ -110,39 +125,38 @@ impl CloneVm {
         if is_unchanged { Ok(()) } else { Err(Problem::conflict(detail)) }
     }
 
-    fn target(&self, original: &str) -> String {
-        let mut target = vm_copy::clone_path(original, &self.label.name, &self.name);
-        if let Some((deployed, (_, name))) = self.deployed.as_ref().zip(target.rsplit_once('/')) {
-            target = format!("{}/{name}", deployed.directory);
-        }
-        // Files of several directories may have one name.
-        while self.renames.values().any(|other| *other == target) {
-            target = vm_copy::clone_path(&target, "/", &self.renames.len().to_string());
-        }
-        target
-    }
-
-    /// Fills one file of a deployment. Its directory is as private as the source's.
-    fn deploy(&self, task: &Running, configured: &String, source: (&str, &str), file: &Staged) -> Result<()> {
-        staged::adopt(task, file, staged::directories(task, source)?, None, false)?;
-        let backing = self.label.backing.as_ref().and_then(|chains| chains.get(configured)?.first());
-        backing.map_or(Ok(()), |backing| {
-            helper(
-                task,
-                VmFilesJob::PinBacking { image: staged::temporary_path(task, file), backing: backing.into() },
-            )
-        })
-    }
-
-    fn properties(&self) -> BTreeMap<String, String> {
+    /// The properties of the new VM, and a note if it cannot have the original's address.
+    fn properties(
+        &self,
+        task: &Running,
+        db: &ClusterDb,
+    ) -> Result<(BTreeMap<String, String>, Option<String>)> {
         let mut properties =
             vm_copy::clone_properties(&self.label.kind, &self.label.properties, &self.renames);
-        if let Some(deployed) = &self.deployed {
-            properties.retain(|key, _| !key.starts_with(cloud_init::PREFIX));
-            properties.extend(deployed.settings.clone());
-        }
         properties.extend(self.is_template.then(|| (TEMPLATE.to_owned(), "true".to_owned())));
-        properties
+        let Some(deployed) = &self.deployed else {
+            let note = addresses::make_unique(db, &self.name, &mut properties);
+            return Ok((properties, note));
+        };
+        properties.retain(|key, _| !key.starts_with(cloud_init::PREFIX));
+        properties.extend(deployed.settings.clone());
+        for (_, file) in &self.new_disks {
+            let path = paths::absolute(task, &file.volume, &file.path);
+            properties = qemu::with_data_disk(&properties, path).map_err(Problem::invalid)?;
+        }
+        Ok((properties, None))
+    }
+
+    /// The commands that create the VM, with the original's policies.
+    fn definition(&self, task: &Running, db: &ClusterDb) -> Result<(Vec<Command>, Option<String>)> {
+        if db.resources.contains_key(&self.name) {
+            return Err(Problem::conflict(format!("{} was created meanwhile", self.name)));
+        }
+        let ((properties, note), id) = (self.properties(task, db)?, uuid::Uuid::new_v4());
+        let label = VmLabel { id: Some(id), ..self.label.clone() };
+        let mut commands = restore_vm::definition(db, &self.name, &label, properties, "")?;
+        commands.extend(self.deployed.iter().flat_map(|own| &own.lineage).map(|lineage| lineage.stored(id)));
+        edits::rehearse(db, &commands).map(|()| (commands, note))
     }
 
     fn temporary_name(&self, task: &Running) -> String {
@@ -180,20 +194,40 @@ impl CloneVm {
         if let Some(name) = self.snapshot.as_ref().filter(|_| !self.is_temporary) {
             vm::check_backing(task, &db, &self.label, name)?;
         }
+        let (mut sources, mut originals) = (Vec::new(), Vec::new());
         for (configured, real) in &self.label.files {
-            let current = db.respell(&node.config().mount_dir.to_string_lossy(), real, Volume::directory);
-            let (target, (volume, source)) = (self.target(&current), paths::locate(node, &db, real)?);
-            let file = Staged::new(paths::locate_new(node, &db, &target)?, task.id(), self.files.len());
-            if self.deployed.is_none() {
-                staged::check(task, &file)?;
-            }
+            let (volume, path) = paths::locate(node, &db, real)?;
             let source =
-                self.snapshot.as_ref().map_or(source.clone(), |name| format!("{DIRECTORY}/{name}/{source}"));
+                self.snapshot.as_ref().map_or(path.clone(), |name| format!("{DIRECTORY}/{name}/{path}"));
+            originals.push(Original {
+                path: db.respell(&node.config().mount_dir.to_string_lossy(), real, Volume::directory),
+                directory: staged::directories(task, (&volume, &source))?.into_iter().next(),
+            });
             self.source_volumes.insert(configured.clone(), volume);
-            self.files.insert(configured.clone(), (source, file));
-            self.renames.insert(configured.clone(), target);
+            sources.push((configured.clone(), source));
         }
-        Ok(Flow::Next)
+        let sizes = self.deployed.as_ref().map(|own| own.disks_mib.clone()).unwrap_or_default();
+        let data =
+            |number| Original { path: format!("/{}-data{number}.img", self.label.name), directory: None };
+        originals.extend((1..=sizes.len()).map(data));
+        let parent = self.deployed.as_ref().and_then(|own| Some(own.directory.rsplit_once('/')?.0));
+        let places = new_copy::choose(task, &db, &originals, (&self.label.name, &self.name), parent)?;
+        let (mut sources, mut sizes) = (sources.into_iter(), sizes.into_iter());
+        for (number, place) in places.into_iter().enumerate() {
+            let file = Staged::new(paths::locate_new(node, &db, &place.path)?, task.id(), number);
+            let Some((configured, source)) = sources.next() else {
+                self.new_disks.extend(sizes.next().map(|mib| (u64::from(mib) << 20, file)));
+                continue;
+            };
+            self.with_directory.extend(place.has_own_directory.then(|| configured.clone()));
+            self.files.insert(configured.clone(), (source, file));
+            self.renames.insert(configured, place.path);
+        }
+        self.definition(task, &db).map(|_| Flow::Next)
+    }
+
+    fn staged(&self) -> impl Iterator<Item = &Staged> {
+        self.files.values().map(|(_, file)| file).chain(self.new_disks.iter().map(|(_, file)| file))
     }
 
     fn source_volume<'a>(&'a self, configured: &String, file: &'a Staged) -> &'a str {
@@ -202,15 +236,15 @@ impl CloneVm {
 
     fn fill(&self, task: &Running, configured: &String, path: &str, file: &Staged) -> Result<()> {
         let source = (self.source_volume(configured, file), path);
-        if self.deployed.is_some() {
-            let like =
-                Vec::from_iter(staged::directories(task, source)?.into_iter().take(1).map(as_own_directory));
+        let directories = staged::directories(task, source)?;
+        if self.deployed.is_some() || self.with_directory.contains(configured) {
+            let like = Vec::from_iter(directories.first().cloned().map(as_own_directory));
             helper(
                 task,
                 VmFilesJob::CreateDirectories { volume: file.volume.clone(), path: file.path.clone(), like },
             )?;
-            staged::check(task, file)?;
         }
+        staged::check(task, file)?;
         if self.label.kind == names::DOMAIN && self.label.properties.get("definition") == Some(configured) {
             let (source, name) = ((source.0.to_owned(), path.to_owned()), Some(self.name.clone()));
             let job = VmFilesJob::Definition {
@@ -229,7 +263,16 @@ impl CloneVm {
         if self.is_template != templates::is_template(&self.label) {
             templates::protect(task, vec![staged::temporary_path(task, file)], self.is_template)?;
         }
-        self.deployed.as_ref().map_or(Ok(()), |_| self.deploy(task, configured, source, file))
+        staged::adopt(task, file, directories, None, false)?;
+        // A relative name of the backing file is valid only in the original's directory.
+        let backing = self.label.backing.as_ref().and_then(|chains| chains.get(configured)?.first());
+        let is_elsewhere = self.deployed.is_some() || self.with_directory.contains(configured);
+        backing.filter(|_| is_elsewhere).map_or(Ok(()), |backing| {
+            helper(
+                task,
+                VmFilesJob::PinBacking { image: staged::temporary_path(task, file), backing: backing.into() },
+            )
+        })
     }
 
     /// The definition is the commit point. The claim keeps the new VM from starting until its files have their names.
@@ -238,25 +281,27 @@ impl CloneVm {
         self.files
             .iter()
             .try_for_each(|(configured, (source, file))| self.fill(task, configured, source, file))?;
-        self.files.values_mut().try_for_each(|(_, file)| staged::seal(task, file))?;
-        let (db, properties) = (task.node().fresh_db()?, self.properties());
-        if db.resources.contains_key(&self.name) {
-            return Err(Problem::conflict(format!("{} was created meanwhile", self.name)));
+        for (bytes, file) in &self.new_disks {
+            let job =
+                ImageJob::Create { path: staged::temporary_path(task, file), bytes: *bytes, sparse: true };
+            in_helper::<()>(task, "", Operation::Image(job), SHORT_LIMIT_S)
+                .map_err(|problem| staged::explain(file, problem))?;
         }
-        let is_shared =
-            |key: &&str| self.deployed.is_none() && !self.is_template && properties.contains_key(*key);
-        task.note([cloud_init::HOSTNAME, cloud_init::ADDRESS].into_iter().filter(is_shared).map(|key| {
-            format!(
-                "warning: {0} has the same {key} as {1}; change it with `csvctl vm set {0} --set {key}=...`",
-                self.name, self.source
-            )
-        }));
-        task.commit_with(edits::definition(&db, &self.name, &self.label.kind, properties)?);
+        new_copy::make_private(task, self.staged())?;
+        let mut files = self
+            .files
+            .values_mut()
+            .map(|(_, file)| file)
+            .chain(self.new_disks.iter_mut().map(|(_, file)| file));
+        files.try_for_each(|file| staged::seal(task, file))?;
+        let (commands, note) = self.definition(task, &*task.node().fresh_db()?)?;
+        task.note(note);
+        task.commit_with(commands);
         Ok(Flow::Next)
     }
 
     fn publish(&mut self, task: &Running) -> Result<Flow> {
-        self.files.values().try_for_each(|(_, file)| staged::publish(task, file))?;
+        self.staged().try_for_each(|file| staged::publish(task, file))?;
         task.set_result(json!({ "name": self.name }));
         self.delete_snapshot(task)
     }
@@ -308,8 +353,18 @@ impl Kind for CloneVm {
         // Many deployments can read one template.
         let keeps_source = self.snapshot.is_none() && !self.is_temporary && !self.is_from_template();
         claims.extend(keeps_source.then(|| Claim::Vm(self.source.clone())));
+        claims.extend(self.staged().map(staged::claim));
+        if let Some(deployed) = &self.deployed {
+            let properties = self
+                .label
+                .properties
+                .clone()
+                .into_iter()
+                .filter(|(key, _)| key != TEMPLATE && !key.starts_with(cloud_init::PREFIX));
+            let properties = &properties.chain(deployed.settings.clone()).collect();
+            claims.extend(Candidate { name: &self.name, kind: &self.label.kind, properties }.claims());
+        }
         for (configured, (source, file)) in &self.files {
-            claims.push(staged::claim(file));
             claims.extend(self.snapshot.iter().map(|name| sets::reading(&file.volume, name)));
             claims.extend(
                 self.is_from_template()
@@ -320,10 +375,7 @@ impl Kind for CloneVm {
     }
 
     fn undo(&mut self, task: &Running) -> Result<Flow> {
-        self.files.values().try_for_each(|(_, file)| staged::discard(task, file))?;
-        self.deployed
-            .iter()
-            .try_for_each(|own| helper(task, VmFilesJob::RemoveDirectory(own.directory.clone().into())))?;
+        new_copy::discard(task, self.staged())?;
         self.delete_snapshot(task)
     }
 }

@@ -1,5 +1,6 @@
 //! The kinds of operations. Each is one file: its state, its claims, and a table of steps.
 
+mod new_copy;
 mod staged;
 #[cfg(test)]
 mod tests;

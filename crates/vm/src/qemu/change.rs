@@ -168,6 +168,21 @@ pub fn changed(before: &Properties, change: &Change) -> Result<Properties, Strin
     keeping_variables(before, after)
 }
 
+/// The properties with one more disk, on the bus of the first.
+///
+/// # Errors
+/// The result is invalid.
+pub fn with_data_disk(before: &Properties, path: std::path::PathBuf) -> Result<Properties, String> {
+    let bus = Config::read(before)?
+        .disks
+        .iter()
+        .find(|disk| !disk.is_cd())
+        .map_or(DiskBus::Virtio, |disk| disk.bus.into());
+    let numbers = before.keys().filter_map(|name| name.strip_prefix("disk")?.parse::<u64>().ok());
+    let disk = format!("disk{}", numbers.max().unwrap_or(0).saturating_add(1));
+    changed(before, &Change::AddDisk { disk, path, bus })
+}
+
 /// The properties after the file of `disk`, or the UEFI variables, have moved to `target`.
 ///
 /// # Errors

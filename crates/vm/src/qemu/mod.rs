@@ -113,7 +113,7 @@ mod stats;
 mod transfer;
 mod watch;
 
-pub use change::{changed, devices, mac_addresses, moved, pluggable_bus};
+pub use change::{changed, devices, mac_addresses, moved, pluggable_bus, with_data_disk};
 pub(crate) use command::has_kvm;
 use config::Config;
 pub use config::{GENERATION_ID, HOTPLUG, IDENTITY, TABLET, VHOST_NET};
