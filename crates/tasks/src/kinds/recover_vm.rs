@@ -8,6 +8,7 @@ mod space;
 
 pub use replaced::held_writes;
 
+use super::new_copy::{self, Original};
 use super::{Kind, Step, restore_vm, staged, undo};
 use crate::backups::{self, at_length};
 use crate::edits::{self, check_stopped, has_neighbour, named_group, named_vm};
@@ -127,8 +128,11 @@ impl RecoverVm {
     }
 
     fn new(name: String, mode: Mode, source: Source, label: VmLabel, saved: Vec<SavedFile>) -> RecoverVm {
-        let label =
-            if mode == Mode::Original { label } else { VmLabel { id: None, policies: None, ..label } };
+        let label = match mode {
+            Mode::Original => label,
+            Mode::Copy => VmLabel { id: None, ..label },
+            Mode::Isolated => VmLabel { id: None, policies: None, ..label },
+        };
         RecoverVm {
             name,
             mode,
@@ -191,6 +195,11 @@ impl RecoverVm {
 
     /// The properties that the VM gets here.
     fn properties(&self, db: &ClusterDb) -> BTreeMap<String, String> {
+        self.properties_with_note(db).0
+    }
+
+    /// The note tells that a copy cannot have its original's address.
+    fn properties_with_note(&self, db: &ClusterDb) -> (BTreeMap<String, String>, Option<String>) {
         let label = &self.label;
         let convert = if self.mode == Mode::Original {
             vm_copy::restored_properties
@@ -200,7 +209,7 @@ impl RecoverVm {
         let mut properties = convert(&label.kind, &label.properties, &self.renames);
         vm_copy::without_history(&mut properties);
         if label.kind != names::MACHINE {
-            return properties;
+            return (properties, None);
         }
         self.connect_cards(db, &mut properties);
         if self.mode != Mode::Copy {
@@ -213,7 +222,9 @@ impl RecoverVm {
             }
             properties.extend((identity != self.name).then(|| (IDENTITY.to_owned(), identity)));
         }
-        properties
+        let note =
+            (self.mode == Mode::Copy).then(|| crate::addresses::make_unique(db, &self.name, &mut properties));
+        (properties, note.flatten())
     }
 
     fn definition(&self, db: &ClusterDb) -> Result<Vec<Command>> {
@@ -264,14 +275,27 @@ impl RecoverVm {
     /// The path that each file gets if it is free, by [`SavedFile::original`].
     fn homes(&self, task: &Running, db: &ClusterDb) -> Result<Renames> {
         let mut homes = Renames::new();
+        let path =
+            |file: &SavedFile| paths::absolute(task, &file.volume, self.home_of(file)).display().to_string();
+        let original = |file: &SavedFile| Original {
+            path: without_restore_suffix(&path(file)),
+            directory: file.directories.first().cloned(),
+        };
+        let mut copies = Vec::new().into_iter();
+        if self.mode != Mode::Original {
+            let originals = Vec::from_iter(self.saved.iter().map(original));
+            copies =
+                new_copy::choose(task, db, &originals, (&self.label.name, &self.name), None)?.into_iter();
+        }
         for file in &self.saved {
-            let mut home = paths::absolute(task, &file.volume, self.home_of(file)).display().to_string();
-            // Linked clones may be restored at the same time, so each names its backing files after itself.
-            if self.mode != Mode::Original
-                || self.label.backing_files().any(|backing| *backing == file.original)
-            {
-                home = vm_copy::clone_path(&without_restore_suffix(&home), &self.label.name, &self.name);
-            }
+            let mut home = match copies.next() {
+                Some(place) => place.path,
+                // Linked clones may be restored at the same time, so each names its backing files after itself.
+                None if self.label.backing_files().any(|backing| *backing == file.original) => {
+                    vm_copy::clone_path(&original(file).path, &self.label.name, &self.name)
+                }
+                None => path(file),
+            };
             // Files of several volumes may have one path.
             while homes.values().any(|other| *other == home) {
                 home = vm_copy::clone_path(&home, "/", &homes.len().to_string());
@@ -417,6 +441,9 @@ impl RecoverVm {
         let (all, disks) = (copies(self.files.keys().collect()), copies(templates::disks(&self.label)));
         templates::protect(task, all, false)?;
         self.connect(task)?;
+        if self.mode != Mode::Original {
+            new_copy::make_private(task, self.files.values())?;
+        }
         if self.mode == Mode::Original && templates::is_template(&self.label) {
             templates::protect(task, disks, true)?;
         }
@@ -425,6 +452,9 @@ impl RecoverVm {
     }
 
     fn keep(&mut self, task: &Running) -> Result<Flow> {
+        // Another VM may have got its address during the copy.
+        let db = task.node().fresh_db()?;
+        edits::rehearse(&db, &self.definition(&db)?)?;
         self.undo.iter().try_for_each(|own| undo::keep(task, own, Some(&self.name), None))?;
         self.hold_replicas(task)?;
         Ok(Flow::Next)
@@ -489,6 +519,7 @@ impl RecoverVm {
         self.files.values().try_for_each(|file| staged::publish(task, file))?;
         let db = task.node().fresh_db()?;
         task.commit_with(self.definition(&db)?);
+        task.note(self.properties_with_note(&db).1);
         let (from, is_failover) = match &self.source {
             Source::Backup { listed, .. } => (&listed.name, false),
             Source::Replica { key, .. } => (&key.name, true),
@@ -600,7 +631,7 @@ impl Kind for RecoverVm {
     }
 
     fn undo(&mut self, task: &Running) -> Result<Flow> {
-        self.files.values().try_for_each(|file| staged::discard(task, file))?;
+        new_copy::discard(task, self.files.values())?;
         self.undo.iter().try_for_each(|undo| undo.delete(task)).map(|()| Flow::Next)
     }
 }
