@@ -37,8 +37,6 @@ const WAIT_S_MAX: u64 = 3600;
 const WEB_HANDLERS_MAX: usize = 192;
 /// Length limit for the names in a warning.
 const WARNED_BYTES_MAX: usize = 200;
-/// In each round of simultaneous edits of one resource, one succeeds.
-const EDIT_TRIES_MAX: usize = 64;
 
 /// Who is at the other end of a connection.
 #[derive(Debug, Clone)]
@@ -258,15 +256,8 @@ impl Router {
             if call.watches()? {
                 csv_tasks::runner::check_room(call.node())?;
             }
-            // An edit that has lost a race has changed nothing, and is computed again from the winner's result.
-            let mut change = handler(call, body);
-            for _ in 1..EDIT_TRIES_MAX {
-                if call.revision.is_none()
-                    && change.as_ref().is_err_and(|problem| problem.kind == ProblemKind::Outdated)
-                {
-                    change = handler(call, body);
-                }
-            }
+            let edit = || handler(call, body);
+            let change = if call.revision.is_some() { edit() } else { csv_tasks::edits::until_current(edit) };
             change.map(Reply::Change)
         };
         let operation =

@@ -12,6 +12,16 @@ use csv_cluster::db::{self, ClusterDb, Command, NewResource, ResourceChange, Res
 use csv_vm::{qemu, vm_copy};
 use std::collections::BTreeMap;
 
+/// In each round of simultaneous edits of one object, one succeeds.
+const EDIT_TRIES_MAX: usize = 64;
+
+/// Repeats an edit that has lost a race. It has changed nothing then, and is computed again from the winner's result.
+pub fn until_current<T>(edit: impl Fn() -> Result<T>) -> Result<T> {
+    let is_final =
+        |outcome: &Result<T>| !outcome.as_ref().is_err_and(|problem| problem.kind == ProblemKind::Outdated);
+    std::iter::repeat_with(&edit).take(EDIT_TRIES_MAX - 1).find(is_final).unwrap_or_else(edit)
+}
+
 pub fn named_group<'a>(db: &'a ClusterDb, name: &str) -> Result<&'a db::Group> {
     names::group(db, name).map_err(Problem::not_found)
 }

@@ -20,7 +20,6 @@ pub mod state;
 
 use crate::worker::in_helper;
 use crate::{Backend, Result, edits};
-use csv_api_client::model::ProblemKind;
 use csv_cluster::db::{ClusterDb, Command};
 use csv_file_helper::files::Operation;
 use csv_file_helper::replication::LinkJob;
@@ -28,9 +27,6 @@ use records::Lost;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
-
-/// In each round of simultaneous edits, one succeeds.
-const EDIT_TRIES_MAX: usize = 64;
 
 /// Gives the commands that `plan` computes from the present database, unless what they change has changed meanwhile.
 pub fn edit(node: &dyn Backend, plan: impl Fn(&ClusterDb) -> Result<Vec<Command>>) -> Result<bool> {
@@ -43,10 +39,7 @@ pub fn edit(node: &dyn Backend, plan: impl Fn(&ClusterDb) -> Result<Vec<Command>
         let keys = Vec::from_iter(commands.iter().filter_map(key));
         node.order_unless_changed(&db, &Vec::from_iter(keys.iter().map(String::as_str)), commands)
     };
-    let is_final = |outcome: &Result<bool>| {
-        !outcome.as_ref().is_err_and(|problem| problem.kind == ProblemKind::Outdated)
-    };
-    std::iter::repeat_with(attempt).take(EDIT_TRIES_MAX).find(is_final).unwrap_or_else(attempt)
+    edits::until_current(attempt)
 }
 
 /// Turns a VM off and keeps it off, because another site has it. A shutdown could leave it on the network for minutes.
