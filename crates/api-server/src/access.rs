@@ -87,8 +87,13 @@ impl Access {
             }
         } else {
             let settings = Settings::of(node);
-            let signed = verified(&key(&db, &settings), bearer)
-                .ok_or_else(|| Problem::not_signed_in("no user is signed in"))?;
+            let signed = verified(&key(&db, &settings), bearer).ok_or_else(|| {
+                Problem::not_signed_in(if bearer.is_empty() {
+                    "no user is signed in"
+                } else {
+                    "the token or session is not valid"
+                })
+            })?;
             let has_ended = self.ended.lock().contains_key(&signed.id) || has_ended(&db, &signed.id);
             let role =
                 (!has_ended).then(|| role_of(&settings, &self.present_groups(node, &signed))).flatten();

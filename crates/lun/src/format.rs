@@ -164,7 +164,7 @@ pub enum CreateError {
         package: &'static str,
     },
     /// The program failed. The LUN holds no volume now.
-    #[error("{program} failed ({why}); the LUN holds no volume now. Fix the cause, then repeat with --force")]
+    #[error("{program} failed ({why}); the LUN holds no volume now. Fix the cause, then add --force")]
     MkfsFailed {
         /// The program.
         program: &'static str,

@@ -145,7 +145,7 @@ fn check_reservations(lun: &std::path::Path) -> Result<(), String> {
         Ok(_) => Ok(()),
         Err(error) if error.is_unsupported() => Err(format!(
             "it has no persistent reservations ({error}), so nothing could stop a hung node from writing to it. Enable them on \
-             the array, or accept the risk with --without-reservations"
+             the array, or add --without-reservations to accept the risk"
         )),
         Err(error) => Err(format!(
             "its persistent reservations cannot be read: {error}. Check its paths, and repeat the command"

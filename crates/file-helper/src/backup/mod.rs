@@ -23,6 +23,7 @@ use crate::import::Location;
 use crate::pace::Pace;
 use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
+use csv_api_client::model::Remedy;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::io::Write;
@@ -101,5 +102,6 @@ pub(crate) fn run(mount_dir: &Path, job: BackupJob) -> Result<Value, Problem> {
             format!("{error:#}"),
             "Fix the cause, and try again. Earlier backups were not changed.",
         )
+        .recognizing([Remedy::Initialize])
     })
 }

@@ -2,6 +2,7 @@
 
 use super::shelf::{Listed, Shelf, open_regular, write_durably};
 use anyhow::{Context as _, Result, bail, ensure};
+use csv_api_client::model::Remedy;
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -47,7 +48,8 @@ fn identify(directory: &Path, may_create: bool) -> Result<Uuid> {
         }
         ensure!(
             may_create,
-            "{shown} has held backups, but now lacks {MARKER}; mount it on this node, or use --initialize if it is a new disk"
+            "{shown} has held backups, but now lacks {MARKER}; mount it on this node, or {} if it is a new disk",
+            Remedy::Initialize
         );
         // The backups of several VMs may begin at once.
         let own =
@@ -63,7 +65,7 @@ fn identify(directory: &Path, may_create: bool) -> Result<Uuid> {
         }
     }
     let marker: Marker = serde_json::from_reader(open_regular(&path)?)
-        .with_context(|| format!("{} is damaged; delete it, and use --initialize", path.display()))?;
+        .with_context(|| format!("{} is damaged; delete it, and {}", path.display(), Remedy::Initialize))?;
     ensure!(marker.version == VERSION, "{shown} was written by a newer release");
     Ok(marker.id)
 }

@@ -90,7 +90,7 @@ fn adopt(
     };
     if !keys.is_empty() && !adoption.clear_keys {
         let by = "nodes have reservation keys on it. If `csvctl volume list` shows the volume, `csvctl volume repair` \
-                  rewrites its label. If their cluster is shut down for good, repeat with --clear-keys";
+                  rewrites its label. If their cluster is shut down for good, add --clear-keys";
         return Err(CreateError::InUse { lun: request.lun.clone(), by: by.to_owned() });
     }
     if !keys.is_empty() {

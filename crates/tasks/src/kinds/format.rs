@@ -7,7 +7,7 @@ use super::{Kind, Step};
 use crate::machine::{Flow, interruption};
 use crate::{Backend, LOOK_EVERY, Result, Running, programs, tasks, volumes};
 use csv_api_client::model::ProblemKind;
-use csv_api_client::model::{Problem, VolumeFormat};
+use csv_api_client::model::{Problem, Remedy, VolumeFormat};
 use csv_api_client::text::word;
 use csv_cluster::db::{Claim, Command, VolumeState};
 use csv_node_tools::fence_test::deferred;
@@ -205,7 +205,11 @@ fn read_reply([output, errors]: &[PathBuf; 2]) -> Result<serde_json::Value> {
             next: "The LUN may have lost its contents. Repeat the command.".to_owned(),
             ..interruption()
         },
-        said => Problem::conflict(said.trim_start_matches("csvctl: ")),
+        said => Problem::conflict(said.trim_start_matches("csvctl: ")).recognizing([
+            Remedy::Overwrite,
+            Remedy::ClearKeys,
+            Remedy::WithoutReservations,
+        ]),
     })
 }
 
