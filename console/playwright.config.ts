@@ -6,12 +6,12 @@ export default defineConfig({
   // These workflows take several minutes; `make test-console` runs them.
   testIgnore: process.env.CSV_TEST_FULL
     ? []
-    : /\/(cluster|directories|files|groups|outages|resource|simulated|snapshots|vm-devices|vms)\.spec\.ts$/,
+    : /\/(cluster|directories|files|groups|lifecycle|outages|resource|simulated|snapshots|vm-devices|vms|whole-shutdown)\.spec\.ts$/,
   outputDir: "../target/tmp/console-tests",
   reporter: "list",
   workers: 1,
   maxFailures: 1,
-  globalTimeout: 1_300_000,
+  globalTimeout: process.env.CSV_TEST_FULL ? 2_400_000 : 1_300_000,
   timeout: 400_000,
   expect: { timeout: 90_000 },
   use: {

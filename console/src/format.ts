@@ -14,9 +14,8 @@ export function bytes(count: number) {
   return `${number(count / 1024 ** power)} ${UNITS[power]}`;
 }
 
-/** Messages of the API begin in lower case, and often with a name, whose case must stay. */
+export const capitalized = (text: string) => text.replace(/^./, (first) => first.toUpperCase());
+
+/** Messages of the API begin in lower case, and often with a name, whose case must stay. `a` is often a name. */
 export const sentence = (text: string) =>
-  text.replace(
-    /^(the|there|this|an?|it|its|no|nobody|somebody|only|too) /,
-    (word) => word[0]!.toUpperCase() + word.slice(1),
-  );
+  text.replace(/^(the|there|this|it|its|no|nobody|somebody|only|too) /, capitalized);

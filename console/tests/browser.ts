@@ -25,6 +25,7 @@ export const row = (page: Page, table: string, text: string | RegExp) =>
   page.getByRole("table", { name: table }).getByRole("row").filter({ hasText: text }).first();
 /** The figure on a tile of the overview. */
 export const tile = (page: Page, text: string) => page.locator(`.figure:has(+ a:text-is("${text}"))`);
+export const fact = (page: Page, name: string) => page.locator(`dt:text-is("${name}") + dd`);
 export const go = (page: Page, to: string) => page.evaluate((to) => location.assign(`#/${to}`), to);
 
 /** Prints how long something took. A busy machine decides that too, so it is not asserted. */
@@ -74,17 +75,4 @@ export async function picture(page: Page, name: string) {
   if (!process.env.CSV_TEST_UPDATE) return;
   await expect(page.getByLabel("Loading")).toHaveCount(0);
   await page.screenshot({ path: `../docs/pictures/${name}.png` });
-}
-
-/** Presses a button of the open dialog, which then closes. */
-export async function confirm(page: Page, name: string): Promise<void> {
-  await dialog(page).getByRole("button", { name, exact: true }).click();
-  await expect(dialog(page)).toBeHidden();
-}
-
-/** Presses a button of the open dialog, which stays open, shows the reason, and passes axe. */
-export async function expectRefusal(page: Page, name: string, reason: string): Promise<void> {
-  await dialog(page).getByRole("button", { name, exact: true }).click();
-  await expect(dialog(page).getByRole("alert")).toContainText(reason);
-  await checkAxe(page);
 }

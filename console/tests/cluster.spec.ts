@@ -4,19 +4,8 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import fs from "node:fs";
 import type { Schemas } from "../src/api/types";
-import {
-  button,
-  checkAccess,
-  checkAxe,
-  confirm,
-  dialog,
-  expectRefusal,
-  go,
-  orders,
-  row,
-  tab,
-  test,
-} from "./browser";
+import { button, checkAccess, checkAxe, dialog, go, orders, row, tab, test } from "./browser";
+import { confirm, expectRefusal } from "./forms";
 import { CSVCTL, csvctl, LAB, sh } from "./lab";
 import { api, expectDisabled, expectForbidden, serve, signInAs } from "./session";
 

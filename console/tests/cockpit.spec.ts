@@ -4,7 +4,8 @@ import { expect } from "@playwright/test";
 import { spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import fs from "node:fs";
-import { button, confirm, go, orders, row, tab, test } from "./browser";
+import { button, go, orders, row, tab, test } from "./browser";
+import { confirm } from "./forms";
 import { CSVCTL, LAB, LAB_DIR } from "./lab";
 
 const PORT = 19090;

@@ -20,6 +20,7 @@ const UNUSED: Record<string, string> = {
   "POST /v1/volumes/{name}/snapshot-offers": "only for `csvctl snapshot receive`",
   "GET /v1/volumes/{name}/history": "GET /v1/volumes/{name}/metrics has the same samples, for any period",
   "POST /v1/site-rosters": "only the other site's cluster calls it",
+  "POST /v1/replica-removals": "only the other site's cluster calls it",
   "POST /v1/site-returns": "only the other site's cluster calls it, when it hands VMs over",
   "POST /v1/disk-compactions": "only for `csvctl disk compact`; the console shows and cancels its task",
   "POST /v1/session": "csv-web calls it for /auth/password and /auth/oidc",

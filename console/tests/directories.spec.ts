@@ -1,7 +1,8 @@
 // Volume renames and subvolumes. The API is mocked, so these need no lab.
 import { expect, type Page } from "@playwright/test";
 import type { Subvolume, Volume } from "../src/api/types";
-import { button, checkAxe, confirm, dialog, expectRefusal, go, heading, row, tab, test } from "./browser";
+import { button, checkAxe, dialog, go, heading, row, tab, test } from "./browser";
+import { confirm, expectRefusal } from "./forms";
 
 const VOLUME: Volume = {
   name: "Volume1",

@@ -3,7 +3,8 @@ import { expect, type Page } from "@playwright/test";
 import { randomBytes } from "node:crypto";
 import fs from "node:fs";
 import type { Volume } from "../src/api/types";
-import { button, checkAccess, checkAxe, confirm, expectRefusal, picture, row, tab, test } from "./browser";
+import { button, checkAccess, checkAxe, orders, picture, row, tab, test } from "./browser";
+import { confirm, expectRefusal } from "./forms";
 import { LAB_DIR, sh } from "./lab";
 import { api, expectDisabled, expectForbidden, signInAs } from "./session";
 
@@ -101,4 +102,15 @@ test("unused files and uploads can be deleted, and the disk of a VM cannot", asy
   await button(page, `Delete ${NAME}`).click();
   await confirm(page, "Delete");
   await expect(row(page, "files", NAME)).toBeHidden();
+});
+
+test("the download of a file that was deleted says why it fails", async ({ page }) => {
+  await sh("n1", "echo text >/ClusterStorage/Volume1/fleeting");
+  await signInAs(page, "administer", "volumes/Volume1/files");
+  await expect(button(page, "Download fleeting")).toBeVisible();
+  // The list stays as it is, as it does between two polls.
+  await page.route(/\/files\?/, () => {});
+  await sh("n1", "rm /ClusterStorage/Volume1/fleeting");
+  await button(page, "Download fleeting").click();
+  await expect(orders(page)).toContainText(/Download fleeting: failed.*fleeting/);
 });

@@ -1,7 +1,8 @@
 // Templates, history and schedules. The API's replies are made up, so these need no lab.
-import { expect, type Locator, type Page } from "@playwright/test";
+import { expect } from "@playwright/test";
 import type { Schemas, Timeline } from "../src/api/types";
-import { button, checkAxe, confirm, expectRefusal, go, row, tab, test } from "./browser";
+import { button, checkAxe, go, row, tab, test } from "./browser";
+import { confirmed, expectRefusal, field } from "./forms";
 import { many, open, sentTo, vm, volume } from "./simulation";
 
 test.use({ timezoneId: "UTC" });
@@ -10,8 +11,6 @@ const DONE = { changed: true };
 const MINUTE_MS = 60_000;
 const START = Date.UTC(2027, 0, 8, 2);
 
-const field = (page: Page, name: string): Locator => page.getByRole("textbox", { name, exact: true });
-const confirmed = (page: Page, verb: string): Promise<unknown[]> => sentTo(page, () => confirm(page, verb));
 const rates = (load: number): Schemas["VmRates"] => ({
   cpus: load / 10,
   memory_bytes: 2 ** 30,
@@ -78,6 +77,7 @@ test("the ranking leads to a history with its peak, gap and marks, and space is 
     marks: [
       { at_unix_ms: at(20), kind: "snapshot" },
       { at_unix_ms: at(20), kind: "backup" },
+      { at_unix_ms: at(21), kind: "pause" },
       { at_unix_ms: at(45), kind: "migration" },
     ],
     silent_nodes: ["n3"],
@@ -128,9 +128,14 @@ test("the ranking leads to a history with its peak, gap and marks, and space is 
   await expect(row(page, "marked events", "02:20")).toContainText("Snapshot, Backup");
   await checkAxe(page);
   await page.getByLabel("Migration (M)").uncheck();
-  await expect(page.locator(".plot").first().locator(".mark")).toHaveAttribute("data-letters", "SB");
+  const marks = page.locator(".plot").first().locator(".mark");
+  await expect(marks).toHaveCount(2);
+  await expect(marks.first()).toHaveAttribute("data-letters", "SBP");
   await button(page, "Week").click();
   await expect.poll(() => asked).toContain("vms/vm1/metrics?last_s=604800");
+  await page.goBack();
+  await expect(page.getByLabel("Rank by")).toHaveValue("iops");
+  await expect(button(page, "Day")).toHaveAttribute("aria-pressed", "true");
 });
 
 test("a schedule runs now, and an edit keeps, changes or clears its volume mapping", async ({ page }) => {

@@ -5,7 +5,7 @@ import fs from "node:fs";
 import type { Group, Resource } from "../src/api/types";
 import { GROUP_DEFAULTS, RESOURCE_DEFAULTS } from "../src/forms/policy";
 import { layOut } from "../src/groups/layout";
-import { button, checkAccess, checkAxe, dialog, go, heading, picture, row, tab, test } from "./browser";
+import { button, checkAccess, checkAxe, dialog, fact, go, heading, picture, row, tab, test } from "./browser";
 import { address, DNS, resolve, startDns, writeNote } from "./client";
 import { csvctl, LAB, PASSWORD, sh } from "./lab";
 import { api, expectDisabled, expectForbidden, serve, signInAs } from "./session";
@@ -19,7 +19,6 @@ const SHARE_HOST = 120;
 let dns: ChildProcess | undefined;
 
 const field = (page: Page, label: string): Locator => dialog(page).getByLabel(label, { exact: true });
-const fact = (page: Page, name: string): Locator => page.locator(`dt:text-is("${name}") + dd`);
 const resource = (name: string): Promise<Resource> => api("GET", `/v1/resources/${name}`);
 
 async function press(page: Page, ...names: string[]): Promise<void> {

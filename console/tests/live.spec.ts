@@ -63,6 +63,15 @@ test("a wrong password is refused, and a session ends", async ({ page }) => {
   await expect(button(page, "Sign in")).toBeVisible();
 });
 
+test("a malformed token is refused as a token", async ({ page }) => {
+  await button(page, "Use a token").click();
+  for (const token of ["nonsense", "two wörds"]) {
+    await page.getByLabel("Token").fill(token);
+    await Promise.all([page.waitForResponse("**/auth/token"), page.keyboard.press("Enter")]);
+    await expect(page.getByRole("alert")).toContainText(/The token.* is not valid.*Paste the whole token/);
+  }
+});
+
 test("a link with a token signs in, and the token leaves the address", async ({ page }) => {
   await page.goto("about:blank");
   await page.goto(`${served.url}/#token=${served.token}`);
@@ -185,6 +194,7 @@ test("a volume is redirected and moved", async ({ page }) => {
   await signIn(page, "alice", "volumes/Volume2");
   for (const [mode, way] of Object.entries({ redirected: "fs-redirected", usual: "Directly to the LUN" })) {
     await button(page, "Set mode of Volume2").click();
+    await expect(page.getByLabel("I/O mode")).toHaveValue(mode === "usual" ? "redirected" : "usual");
     await page.getByLabel("I/O mode").selectOption(mode);
     await button(page, "Set mode").click();
     await expect(row(page, "nodes", /^n2/)).toContainText(way);
@@ -251,6 +261,9 @@ test("the node that serves and coordinates crashes, and the events tell the stor
   await timed("another node serves the open page after", () => page.getByText(/served by n[13]/).waitFor());
   await go(page, "vms");
   await expect(row(page, "virtual machines", "web1")).toContainText(/runningn[13]/);
+  await go(page, "nodes");
+  await expect(row(page, "nodes", /^n2/)).toContainText("down");
+  await expect(row(page, "nodes", /^n2/)).not.toContainText(/\d ms/);
   await go(page, "events");
   await page.getByLabel("Severity").selectOption("Warnings and errors");
   await page.getByLabel("Containing").fill("n2");

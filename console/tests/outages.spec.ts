@@ -39,6 +39,17 @@ test("a VM on an offline volume has an alert", async ({ page }) => {
   await sh("n1", `rm ${disk}`);
 });
 
+test("a cluster without an online volume is not healthy", async ({ page }) => {
+  await csvctl("vm", "stop", "web1", "--kill");
+  await signInAs(page, "read");
+  for (const volume of ["Volume1", "Volume2"]) await csvctl("volume", "offline", volume);
+  await expect(alerts(page)).toContainText("No volume is online");
+  await expect(page.getByText("The cluster is healthy")).toBeHidden();
+  for (const volume of ["Volume1", "Volume2"]) await csvctl("volume", "online", volume);
+  await ensureVolume2();
+  await csvctl("vm", "start", "web1");
+});
+
 test("a volume whose LUN no node reaches does not count as online", async ({ page }) => {
   await signInAs(page, "read");
   await expect(tile(page, "volumes online")).toHaveText("2 of 2");

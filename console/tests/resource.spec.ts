@@ -3,7 +3,8 @@ import { expect, type Page, type Route } from "@playwright/test";
 import type { Resource, Role, Schemas } from "../src/api/types";
 import { RESOURCE_DEFAULTS } from "../src/forms/policy";
 import type { Membership } from "../src/groups/membership";
-import { button, checkAxe, confirm, dialog, expectRefusal, go, orders, row, test } from "./browser";
+import { button, checkAxe, dialog, go, orders, row, test } from "./browser";
+import { confirm, expectRefusal } from "./forms";
 
 const PASSWORD = "never-shown-7";
 const JOINED: Membership = {

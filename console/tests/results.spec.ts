@@ -1,27 +1,18 @@
 // An edit changes only what it names, and results and states are true. Each test continues from the previous one.
 import { expect, type Locator, type Page } from "@playwright/test";
 import type { Cluster, Resource, Schedule, Schemas, Snapshots, Vm } from "../src/api/types";
-import { button, confirm, dialog, expectRefusal, go, orders, row, tab, test, tile } from "./browser";
+import { button, dialog, fact, go, orders, row, tab, test, tile } from "./browser";
+import { confirm, expectRefusal, field, press } from "./forms";
 import { csvctl, LAB_DIR, sh } from "./lab";
 import { api, ensureVolume2, serve, signInAs } from "./session";
 
 const VOLUME = "/ClusterStorage/Volume2";
 const BACKUPS = `${LAB_DIR}/backups`;
 
-const field = (page: Page, name: string): Locator => page.getByRole("textbox", { name, exact: true });
-const fact = (page: Page, name: string): Locator => page.locator(`dt:text-is("${name}") + dd`);
 const alert = (page: Page, text: string | RegExp): Locator =>
   page.getByRole("alert").filter({ hasText: text });
 const alerts = (page: Page): Locator => page.getByRole("region", { name: "Alerts" });
 const web = (): Promise<Schemas["Web"]> => api("GET", "/v1/web");
-
-/** By keyboard, because the notes of earlier tasks may cover the button. */
-async function press(page: Page, ...names: string[]): Promise<void> {
-  for (const name of names) {
-    await expect(button(page, name)).toBeEnabled();
-    await button(page, name).press("Enter");
-  }
-}
 
 /** The disk is not bootable, so the firmware waits and the guest costs little CPU. */
 async function addVm(name: string, file: string, ...options: string[]): Promise<void> {

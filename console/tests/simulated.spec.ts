@@ -1,19 +1,8 @@
 // What a lab cannot show, or not at a certain moment. The API's answers are made up, so these need no lab.
 import { expect, type Locator, type Page } from "@playwright/test";
 import type { Snapshot, Task } from "../src/api/types";
-import {
-  button,
-  checkAccess,
-  checkAxe,
-  confirm,
-  go,
-  heading,
-  orders,
-  row,
-  tab,
-  test,
-  timed,
-} from "./browser";
+import { button, checkAccess, checkAxe, go, heading, orders, row, tab, test, timed } from "./browser";
+import { confirm } from "./forms";
 import { many, node, open, sentTo, vm, volume } from "./simulation";
 
 async function pressByKeyboard(page: Page, target: Locator) {

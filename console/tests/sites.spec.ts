@@ -1,28 +1,16 @@
 // Site recovery, and the results of its batches. The API's replies are made up, so these need no lab.
 import { expect, type Locator, type Page } from "@playwright/test";
 import type { FailoverStep, Site, SitePlace, Task } from "../src/api/types";
-import {
-  button,
-  checkAccess,
-  checkAxe,
-  confirm,
-  dialog,
-  expectRefusal,
-  go,
-  orders,
-  row,
-  test,
-} from "./browser";
-import { many, open, sentTo, vm } from "./simulation";
+import { button, checkAccess, checkAxe, dialog, go, orders, row, test } from "./browser";
+import { confirm, confirmed, expectRefusal, field } from "./forms";
+import { many, open, vm } from "./simulation";
 
 const DONE = { changed: true };
 const MINUTE_MS = 60_000;
 const STEP = { start_after: [], volumes: ["Volume1"], bridges: ["br1"], priority: 2000, lossless: false };
 const IS_FULL = Boolean(process.env.CSV_TEST_FULL);
 
-const field = (page: Page, name: string): Locator => page.getByRole("textbox", { name, exact: true });
 const box = (page: Page, name: string): Locator => dialog(page).getByRole("checkbox", { name, exact: true });
-const confirmed = (page: Page, verb: string): Promise<unknown[]> => sentTo(page, () => confirm(page, verb));
 
 const siteWith = (places: Record<string, SitePlace>, rest: Partial<Site> = {}): Site => ({
   peers: [{ name: "far", is_destination: true, responds: false }],
@@ -249,5 +237,14 @@ test.describe(() => {
     for (const verb of ["Start", "Edit", "Resize"]) await expect(button(page, `${verb} vm1`)).toHaveCount(0);
     for (const device of ["disk", "interface"])
       await expect(button(page, `Add ${device} to vm1`)).toHaveAccessibleDescription(/is at the site far/);
+
+    const group = { state: "offline", reason: "", online: false, priority: 2000 };
+    answers.groups = [
+      { ...group, name: "vm1", away_at: "far" },
+      { ...group, name: "vm2" },
+    ];
+    await go(page, "groups");
+    await expect(button(page, "Start vm2")).toBeVisible();
+    await expect(button(page, "Start vm1")).toHaveCount(0);
   });
 });

@@ -1,7 +1,8 @@
 // Snapshots, clones and schedules on Volume2, which is XFS. Each test continues where the previous one ended.
 import { expect, type Locator, type Page } from "@playwright/test";
 import type { Schedule, Snapshots, Vm } from "../src/api/types";
-import { button, checkAccess, checkAxe, confirm, expectRefusal, go, orders, row, tab, test } from "./browser";
+import { button, checkAccess, checkAxe, fact, go, orders, row, tab, test } from "./browser";
+import { confirm, expectRefusal, field, press } from "./forms";
 import { csvctl, sh } from "./lab";
 import { api, ensureVolume2, expectDisabled, signInAs } from "./session";
 
@@ -9,8 +10,6 @@ const VOLUME = "/ClusterStorage/Volume2";
 const DIR = `${VOLUME}/data`;
 const VMS = ["db1", "db2", "db3"];
 
-const field = (page: Page, name: string): Locator => page.getByRole("textbox", { name, exact: true });
-const fact = (page: Page, name: string): Locator => page.locator(`dt:text-is("${name}") + dd`);
 const snapshot = (page: Page, name: string): Locator => row(page, "snapshots", new RegExp(`^${name}`));
 const listed = async (): Promise<Snapshots["snapshots"]> =>
   (await api<Snapshots>("GET", "/v1/snapshots")).snapshots;
@@ -19,12 +18,6 @@ const listed = async (): Promise<Snapshots["snapshots"]> =>
 const write = (file: string, text: string): Promise<string> =>
   sh("n1", `printf ${text} | dd of=${file} bs=64 conv=sync,notrunc,fsync status=none`);
 const read = (file: string): Promise<string> => sh("n3", `head -c 64 ${file} | tr -d '\\0'`);
-
-/** By keyboard, because the notes of earlier tasks may cover the button. */
-async function press(page: Page, name: string): Promise<void> {
-  await expect(button(page, name)).toBeEnabled();
-  await button(page, name).press("Enter");
-}
 
 test.beforeAll(async () => {
   await ensureVolume2();

@@ -1,7 +1,8 @@
 // Daily operations on a running VM. Each test continues where the previous one ended.
 import { expect, type Locator, type Page } from "@playwright/test";
 import type { Vm } from "../src/api/types";
-import { button, checkAxe, confirm, dialog, expectRefusal, go, orders, row, tab, test } from "./browser";
+import { button, checkAxe, dialog, go, orders, row, tab, test } from "./browser";
+import { confirm, expectRefusal } from "./forms";
 import { csvctl, sh } from "./lab";
 import { api, expectDisabled, signInAs } from "./session";
 

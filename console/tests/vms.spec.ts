@@ -1,14 +1,13 @@
 // A VM from its installation to its removal. Each test continues where the previous one ended.
 import { expect, type Locator, type Page } from "@playwright/test";
-import { button, checkAccess, checkAxe, dialog, go, heading, row, test } from "./browser";
+import { button, checkAccess, checkAxe, dialog, fact, go, heading, row, test } from "./browser";
+import { field } from "./forms";
 import { buildInstaller } from "./installer";
 import { sh } from "./lab";
 import { api, expectDisabled, expectForbidden, signInAs } from "./session";
 
 const VOLUME = "/ClusterStorage/Volume1";
 
-const field = (page: Page, name: string): Locator => page.getByRole("textbox", { name, exact: true });
-const fact = (page: Page, name: string): Locator => page.locator(`dt:text-is("${name}") + dd`);
 const alert = (page: Page, text: string): Locator => page.getByRole("alert").filter({ hasText: text });
 
 async function press(page: Page, ...names: string[]): Promise<void> {

@@ -1,5 +1,6 @@
 // Requests to the API. Each has a deadline, and whatever goes wrong is thrown as a `Failure`.
 import { fetchByCockpit, inCockpit } from "./cockpit";
+import { type Advice, worded } from "./remedies";
 
 export type Method = "GET" | "PUT" | "PATCH" | "POST" | "DELETE";
 
@@ -20,6 +21,12 @@ export class Failure extends Error {
     super(detail);
   }
 }
+
+/** A problem of the API, in the console's words. */
+export const failureOf = (
+  status: number,
+  { detail, next, remedies }: { detail: string; next: string; remedies?: Advice[] },
+): Failure => new Failure(status, worded(detail, remedies), worded(next, remedies));
 
 /** Escapes the names in a path: path`/v1/vms/${name}`. */
 export const path = (parts: TemplateStringsArray, ...names: string[]) =>
@@ -44,15 +51,17 @@ export async function request<T>(
   at: string,
   body?: object,
   limitMs = method === "GET" ? READ_MS_MAX : ORDER_MS_MAX,
+  headers?: Record<string, string>,
 ): Promise<T> {
   const deadline = new AbortController();
   const timer = setTimeout(() => deadline.abort(), limitMs);
   const edit = body instanceof Conditional ? body : body && new Conditional(body);
   const options: RequestInit = {
     method,
-    headers: edit && {
-      "Content-Type": "application/json",
-      ...(edit.revision != null && { "If-Match": `"${edit.revision}"` }),
+    headers: {
+      ...headers,
+      ...(edit && { "Content-Type": "application/json" }),
+      ...(edit?.revision != null && { "If-Match": `"${edit.revision}"` }),
     },
     body: edit && JSON.stringify(edit.body),
     cache: "no-store",
@@ -66,7 +75,7 @@ export async function request<T>(
     if (response.status === 401 && at.startsWith("/v1/")) dispatchEvent(new Event(SESSION_ENDED));
     if (response.status === 412)
       throw new Failure(412, answer.detail, "Close this dialog, and open it again to see the change.");
-    throw new Failure(response.status, answer.detail, answer.next);
+    throw failureOf(response.status, answer);
   } catch (error) {
     if (error instanceof Failure) throw error;
     const next =
@@ -80,7 +89,7 @@ export async function request<T>(
 }
 
 /** A read that is too expensive to poll. It may take as long as a change, and is not repeated. */
-export const readOnce = <T>(at: string): Promise<T> =>
-  request<T>("GET", at, undefined, ORDER_MS_MAX).catch((failure: Failure) => {
+export const readOnce = <T>(at: string, headers?: Record<string, string>): Promise<T> =>
+  request<T>("GET", at, undefined, ORDER_MS_MAX, headers).catch((failure: Failure) => {
     throw failure.status === 0 ? new Failure(0, failure.detail, "Try again.") : failure;
   });

@@ -1,7 +1,7 @@
 // The change requests of this browser tab. They stay visible while the user moves between pages.
 import { useSyncExternalStore } from "react";
 import { remember, toAdopt } from "./adoption";
-import { Failure, type Method, request } from "./client";
+import { Failure, failureOf, type Method, request } from "./client";
 import { refresh } from "./poll";
 import { followTask } from "./tasks";
 import type { Change, Task } from "./types";
@@ -15,7 +15,11 @@ export interface Order {
   notes: string[];
   /** The requested state already applied. */
   isUnchanged?: boolean;
+  /** It lists the VMs for which its batch has succeeded. */
+  namesVms?: boolean;
   task?: Task | null;
+  /** The stage of work that is no task. */
+  progress?: string;
   problem?: Pick<Failure, "status" | "detail" | "next"> | null;
 }
 
@@ -100,13 +104,35 @@ export async function submit(...[title, ...call]: Arguments): Promise<Change> {
 }
 
 /** Like `submit`, but waits for the task and returns its result. Throws unless the task succeeds. */
-export async function complete<T = unknown>(...[title, ...call]: Arguments): Promise<T> {
+export const complete = <T = unknown>(...call: Arguments): Promise<T> => completeAs<T>({}, call);
+
+/** Like `complete`, for a batch that creates VMs. Their names stay on the screen. */
+export const createVms = (...call: Arguments): Promise<unknown> => completeAs({ namesVms: true }, call);
+
+async function completeAs<T>(kind: Pick<Order, "namesVms">, [title, ...call]: Arguments): Promise<T> {
   const change = await send(...call);
-  const { state, task, problem } = await follow(add(title), change);
+  const { state, task, problem } = await follow({ ...add(title), ...kind }, change);
   if (state === "done") return task?.result as T;
   throw problem
-    ? new Failure(problem.status, problem.detail, problem.next)
+    ? failureOf(problem.status, { ...problem, remedies: task?.remedies })
     : new Failure(409, "the task was cancelled", "The audit trail shows by whom.");
+}
+
+/**
+ * Like `submit`, for work that continues after the reply but is no task. `watch` returns the notes when the work has
+ * finished, and throws a `Failure` if its outcome is unknown.
+ */
+export async function submitAndWatch(
+  watch: (show: (progress: string) => void) => Promise<string[]>,
+  ...[title, ...call]: Arguments
+): Promise<void> {
+  const { notes = [] } = await send(...call);
+  const added = { ...add(title), notes };
+  refresh();
+  void watch((progress) => update({ ...added, progress })).then(
+    (last) => update({ ...added, state: "done", notes: [...notes, ...last] }),
+    (problem: Failure) => update({ ...added, state: "unknown", problem }),
+  );
 }
 
 /** Shows the failure of background work that no form or page displays. */

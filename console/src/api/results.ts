@@ -1,4 +1,5 @@
 // What a request has to tell its user, by urgency.
+import { worded } from "./remedies";
 import type { Schemas, Task } from "./types";
 
 /** `BatchOutcome`. The schema lacks it, because it gives no types for the results of tasks. */
@@ -26,6 +27,9 @@ function outcomesOf(task?: Task | null): Outcome[] {
   return Array.isArray(result) ? result.filter((of) => typeof of?.vm === "string") : [];
 }
 
+export const succeededIn = (task?: Task | null): string[] =>
+  outcomesOf(task).flatMap(({ vm, error }) => (error ? [] : [vm]));
+
 /** One line for all VMs that have the same text. */
 function linesOf(outcomes: Outcome[], field: "error" | "warning"): string[] {
   const vms = new Map<string, string[]>();
@@ -34,16 +38,18 @@ function linesOf(outcomes: Outcome[], field: "error" | "warning"): string[] {
 }
 
 export function findingsOf(of: { task?: Task | null; problem?: Problem | null; notes?: string[] }): Findings {
-  const { problem, notes = [] } = of;
+  const { problem } = of;
+  const word = (text: string): string => worded(text, of.task?.remedies);
+  const notes = (of.notes ?? []).map(word);
   const outcomes = outcomesOf(of.task);
   const [errors, detail] = [linesOf(outcomes, "error"), problem?.detail.split("\n") ?? []];
   return {
     // The detail repeats the errors below its first line, but is cut short if there are many.
-    failures: errors.length > 0 ? [...detail.slice(0, 1), ...errors] : detail,
-    next: problem?.next,
+    failures: (errors.length > 0 ? [...detail.slice(0, 1), ...errors] : detail).map(word),
+    next: problem ? word(problem.next) : undefined,
     warnings: [
       ...notes.filter((note) => note.startsWith(WARNING)).map((note) => note.slice(WARNING.length)),
-      ...linesOf(outcomes, "warning"),
+      ...linesOf(outcomes, "warning").map(word),
     ],
     notes: notes.filter((note) => !note.startsWith(WARNING)),
   };

@@ -3,6 +3,7 @@ import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { path } from "../api/client";
 import { submit } from "../api/orders";
+import { CONTROLS } from "../api/remedies";
 import type { Schemas } from "../api/types";
 import { Dialog, type Opened } from "../parts/Dialog";
 import { binder, CheckField } from "../parts/Fields";
@@ -29,7 +30,7 @@ export function BackUpVm({ vm, ...opened }: Opened & { vm: string }): ReactNode 
           {...bind("standalone", false)}
         />
         <CheckField
-          label="The directory is on a new disk"
+          label={CONTROLS.initialize}
           help="Uses it although its earlier backups are gone."
           {...bind("initialize", false)}
         />

@@ -4,6 +4,7 @@ import { type ReactNode, useState } from "react";
 import { path, query } from "../api/client";
 import { order, submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
+import { CONTROLS } from "../api/remedies";
 import type { Schemas } from "../api/types";
 import { bytes, dateTime, sentence } from "../format";
 
@@ -166,7 +167,11 @@ function Restore({
           : `If ${presentName(backup)} exists, it must be stopped, and its present state is kept in a snapshot for a week.`}
       </p>
       <Form>
-        <TextField label="New name" help="Leave it empty to restore the VM itself." {...bind("name", "")} />
+        <TextField
+          label={CONTROLS["new-name"]}
+          help="Leave it empty to restore the VM itself."
+          {...bind("name", "")}
+        />
         <TextField label="Volume" help="Leave it empty for the original one." {...bind("volume", "")} />
         <TrustField {...bind("trust", false)} />
       </Form>
@@ -194,7 +199,7 @@ function Prune({ directory, ...opened }: Opened & { directory: string }): ReactN
       <Form>
         <CountFields value={counts} onChange={setCounts} />
         <TextField
-          label="Schedule"
+          label={CONTROLS["choose-schedule"]}
           help="Optional: prune the backups of this schedule instead."
           value={schedule}
           onChange={setSchedule}

@@ -2,24 +2,19 @@
 import { Alert } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { query } from "../api/client";
-import { submit } from "../api/orders";
+import { submitAndWatch } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
+import { CONTROLS } from "../api/remedies";
 import type { Schemas } from "../api/types";
 import { NOTHING, sentence } from "../format";
 import { Dialog, DialogAction, type Opened } from "../parts/Dialog";
 import { CheckField } from "../parts/Fields";
 import { Facts, Panel } from "../parts/Page";
-
-const STAGES: Record<Schemas["ShutdownStage"], string> = {
-  none: "",
-  groups: "Stopping guests and services",
-  programs: "Waiting for other programs to close their files",
-  volumes: "Unmounting the volumes. The console stops with its node.",
-  done: "All nodes have stopped. The hosts can be powered off.",
-};
+import { Prose } from "../parts/Prose";
+import { CHECK_NODES, followShutdown, STAGES } from "./shutdownProgress";
 
 export function Shutdown({ name }: { name: string }): ReactNode {
-  const progress = usePoll<Schemas["Shutdown"]>("/v1/shutdown", EVERY_MS.one).data;
+  const { data: progress, failure } = usePoll<Schemas["Shutdown"]>("/v1/shutdown", EVERY_MS.one);
   const isActive = progress !== undefined && progress.stage !== "none";
   const action = (
     <DialogAction
@@ -43,6 +38,16 @@ export function Shutdown({ name }: { name: string }): ReactNode {
               "Nodes left": progress.nodes.join(", ") || NOTHING,
             }}
           />
+          {failure && progress.stage !== "done" && (
+            <Alert
+              variant="warning"
+              isInline
+              component="p"
+              title="This is the last stage that the console has seen"
+            >
+              <Prose text={CHECK_NODES} />
+            </Alert>
+          )}
           {progress.warnings.map((text) => (
             <Alert key={text} variant="warning" isInline component="p" title={sentence(text)} />
           ))}
@@ -57,16 +62,16 @@ export function Shutdown({ name }: { name: string }): ReactNode {
 function ShutdownDialog(opened: Opened): ReactNode {
   const [force, setForce] = useState(false);
   const begin = (title: string) =>
-    submit(title, "POST", "/v1/shutdown" + query({ force: force || undefined }));
+    submitAndWatch(followShutdown, title, "POST", "/v1/shutdown" + query({ force: force || undefined }));
   return (
     <Dialog {...opened} isDanger onConfirm={begin}>
       <p>
         Guests shut down in the reverse of their start order, then services, volumes and nodes. This cannot be
-        cancelled. The console stops too, and the hosts keep running.
+        cancelled. The console stops last, and the hosts keep running.
       </p>
       <CheckField
-        label="Go ahead although unmanaged guests are running"
-        help="The cluster cannot shut them down, so they lose their storage."
+        label={CONTROLS["despite-guests"]}
+        help="Running guests that the cluster does not manage lose their storage."
         value={force}
         onChange={setForce}
       />

@@ -4,6 +4,7 @@ import { type ReactNode, useState } from "react";
 import { request } from "../api/client";
 import { submit } from "../api/orders";
 import { refresh } from "../api/poll";
+import { CONTROLS } from "../api/remedies";
 import type { JoinToken, Lun, Schemas } from "../api/types";
 import { ConfirmAction, Dialog, DialogAction, type Opened } from "../parts/Dialog";
 import { Empty } from "../parts/Empty";
@@ -81,7 +82,7 @@ function DiskDialog(opened: Opened): ReactNode {
       <p>The LUN is overwritten. It needs at least 129 MiB and persistent reservations.</p>
       <Form>
         <LunChoice chosen={lun} allowsUsed={force} onChoose={setLun} />
-        <CheckField label="Overwrite a LUN that has data" value={force} onChange={setForce} />
+        <CheckField label={CONTROLS.overwrite} value={force} onChange={setForce} />
         <TextField
           label="Name"
           help="Its key in [local.luns] of csv.toml, on nodes that list their LUNs."

@@ -2,7 +2,6 @@
 import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { path, query } from "../api/client";
-import { downloadByCockpit, inCockpit } from "../api/cockpit";
 import { submit } from "../api/orders";
 import { useRefusal } from "../api/role";
 import { bytes, dateTime, NOTHING } from "../format";
@@ -12,6 +11,7 @@ import { Action, Panel } from "../parts/Page";
 import { usePlace } from "../shell/address";
 import { Browser, type Entry } from "./Browser";
 import { CloneFile } from "./CloneFile";
+import { download } from "./download";
 import { ImportDisk } from "./ImportDisk";
 import { join } from "./paths";
 import { TransferList } from "./TransferList";
@@ -85,15 +85,17 @@ function EntryActions({
   entry: { name, kind },
 }: Place & { root: string; entry: Entry }): ReactNode {
   const which = query({ path: join(directory, name) });
-  function download(): void {
-    const at = path`/v1/volumes/${volume}/files/content` + which;
-    const href = inCockpit ? downloadByCockpit(at, name) : `.${at}`;
-    Object.assign(document.createElement("a"), { href, download: name }).click();
-  }
   if (kind !== "file" && kind !== "directory") return NOTHING;
   return (
     <div className="row">
-      {kind === "file" && <Action verb="Download" on={name} needs="administer" onClick={download} />}
+      {kind === "file" && (
+        <Action
+          verb="Download"
+          on={name}
+          needs="administer"
+          onClick={() => download(volume, directory, name)}
+        />
+      )}
       <DialogAction
         verb="Clone"
         on={name}

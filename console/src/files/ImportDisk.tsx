@@ -2,6 +2,7 @@
 import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { submit } from "../api/orders";
+import { CONTROLS } from "../api/remedies";
 import type { Schemas } from "../api/types";
 import { Choice, Dialog, type Opened } from "../parts/Dialog";
 import { CheckField, TextField } from "../parts/Fields";
@@ -49,7 +50,7 @@ export function ImportDisk({ directory, ...opened }: Opened & { directory: strin
       </p>
       <Form>
         <FilePicker label="Source image" isRequired value={source} onChange={setSource} />
-        <Choice label="Source format" value={format} options={FORMATS} onChange={setFormat} />
+        <Choice label={CONTROLS["choose-format"]} value={format} options={FORMATS} onChange={setFormat} />
         <TextField
           label="New image"
           isRequired

@@ -4,6 +4,7 @@ import { type ReactNode, useRef, useState } from "react";
 import { useAttempt } from "../api/attempt";
 import type { Failure } from "../api/client";
 import { reportFailure } from "../api/orders";
+import { CONTROLS } from "../api/remedies";
 import { NOTHING, sentence } from "../format";
 import { Dialog, DialogAction, type Opened } from "../parts/Dialog";
 import { CheckField, TextField } from "../parts/Fields";
@@ -136,7 +137,7 @@ function JoinDialog({ isJoined, onSend, ...opened }: DialogProps & { isJoined?: 
         value={ou}
         onChange={setOu}
       />
-      <CheckField label="Replace an existing account of this name" value={replace} onChange={setReplace} />
+      <CheckField label={CONTROLS["replace-account"]} value={replace} onChange={setReplace} />
       {replace && (
         <Alert
           role="alert"

@@ -7,7 +7,7 @@ import { MARKS, namesOf, stepsOf, timeIn } from "./timeline";
 
 type ValueOf<S> = (sample: S) => number | null | undefined;
 
-/** A letter needs this much of the width, in percent. A mark that is closer to the last one has only its line. */
+/** A letter needs this much of the width, in percent. A mark that is closer to the last label adds its letters to that. */
 const LETTER_WIDTH = 3;
 
 interface Props<S> {
@@ -57,20 +57,21 @@ export function Chart<S extends { at_unix_ms: number }>({
         return continues ? `L${point}` : `M${point}h0`;
       })
       .join("");
-  let free = -Infinity;
-  const marks = stepsOf(timeline.marks).map(({ unixMs, kinds }) => {
-    const letters = x(unixMs) >= free ? kinds.map((kind) => MARKS[kind].letter).join("") : "";
-    if (letters) free = x(unixMs) + LETTER_WIDTH * letters.length;
-    return (
-      <span
-        key={unixMs}
-        className="mark"
-        style={{ left: `${x(unixMs)}%` }}
-        title={`${time(unixMs)}: ${namesOf(kinds)}`}
-        data-letters={letters}
-      />
-    );
-  });
+  const steps = stepsOf(timeline.marks).map((step) => ({ ...step, letters: new Set<string>() }));
+  let label: (typeof steps)[number] | undefined;
+  for (const step of steps) {
+    if (!label || x(step.unixMs) >= x(label.unixMs) + LETTER_WIDTH * label.letters.size) label = step;
+    for (const kind of step.kinds) label.letters.add(MARKS[kind].letter);
+  }
+  const marks = steps.map(({ unixMs, kinds, letters }) => (
+    <span
+      key={unixMs}
+      className="mark"
+      style={{ left: `${x(unixMs)}%` }}
+      title={`${time(unixMs)}: ${namesOf(kinds)}`}
+      data-letters={[...letters].join("")}
+    />
+  ));
 
   return (
     <Panel title={title}>

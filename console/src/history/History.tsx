@@ -10,7 +10,7 @@ import { List } from "../parts/List";
 import { Loaded } from "../parts/Loaded";
 import { Panel } from "../parts/Page";
 import { Chart } from "./Chart";
-import { PeriodChoice, SilentNodes } from "./parts";
+import { PeriodChoice, SilentNodes, usePeriod } from "./parts";
 import {
   bytesPerS,
   latency,
@@ -118,7 +118,7 @@ interface Props<H> {
 }
 
 function History<H extends { timeline: Timeline }>({ at, children }: Props<H>): ReactNode {
-  const [period, setPeriod] = useState(PERIODS[0]);
+  const [period, setPeriod] = usePeriod(PERIODS);
   const [hidden, setHidden] = useState<MarkKind[]>([]);
   const polled = usePoll<H>(at + query({ last_s: period.lastS }), period.everyMs, REPLY_MS_MAX);
   const shown = (timeline: Timeline): Timeline => ({

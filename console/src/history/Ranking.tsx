@@ -1,6 +1,6 @@
 // The VMs in the order of their load, or of their space.
 import { Form } from "@patternfly/react-core";
-import { type ReactNode, useState } from "react";
+import type { ReactNode } from "react";
 import { path, query } from "../api/client";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Schemas, Volume } from "../api/types";
@@ -11,7 +11,8 @@ import { List } from "../parts/List";
 import { Loaded } from "../parts/Loaded";
 import { Page, Panel } from "../parts/Page";
 import { Tabbed } from "../parts/Tabbed";
-import { PeriodChoice, SilentNodes } from "./parts";
+import { useRemembered } from "../shell/address";
+import { PeriodChoice, SilentNodes, usePeriod } from "./parts";
 import { SpaceUsage } from "./SpaceUsage";
 import { bytesPerS, latency, percent, type Period, PERIODS, REPLY_MS_MAX } from "./timeline";
 
@@ -49,8 +50,8 @@ export function RankingPage({ name }: { name?: string }): ReactNode {
 }
 
 function ByLoad(): ReactNode {
-  const [period, setPeriod] = useState(NOW);
-  const [metric, setMetric] = useState<Metric>("cpu");
+  const [period, setPeriod] = usePeriod([NOW, ...PERIODS]);
+  const [metric, setMetric] = useRemembered<Metric>("metric", "cpu");
   return (
     <Panel
       title="By load"

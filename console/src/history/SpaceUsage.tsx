@@ -4,13 +4,14 @@ import { type ReactNode, useState } from "react";
 import { useAttempt } from "../api/attempt";
 import { type Failure, path, readOnce } from "../api/client";
 import type { Schemas, Volume } from "../api/types";
+import { PurgeAction } from "../backups/RemovedVms";
 import { bytes, dateTime } from "../format";
 import { List } from "../parts/List";
 import { Action, Panel } from "../parts/Page";
 import { currentName } from "../volumes/names";
 
 type Space = Schemas["VolumeSpace"] & { of: Volume };
-type VmRow = Schemas["VmSpace"] & { volumes: string[] };
+type VmRow = Required<Schemas["VmSpace"]> & { volumes: string[] };
 
 interface Measurement {
   unixMs: number;
@@ -31,31 +32,38 @@ async function measure(volumes: Volume[]): Promise<Measurement> {
   return { unixMs: Date.now(), spaces, problems };
 }
 
+/** A removed VM may have the name of a present one. */
+const keyOf = ({ vm, standing }: VmRow): string => `${standing} ${vm}`;
+
 /** The sums over all volumes, largest first. */
 function vmsOf(spaces: Space[]): VmRow[] {
   const rows = new Map<string, VmRow>();
   for (const { of, vms } of spaces) {
-    for (const { vm, own_bytes, shared_bytes } of vms) {
-      const row = rows.get(vm) ?? { vm, own_bytes: 0, shared_bytes: 0, volumes: [] };
+    for (const { vm, standing = "present", own_bytes, shared_bytes, snapshot_bytes = 0 } of vms) {
+      const blank = { vm, standing, own_bytes: 0, shared_bytes: 0, snapshot_bytes: 0, volumes: [] };
+      const row = rows.get(keyOf(blank)) ?? (blank as VmRow);
       row.own_bytes += own_bytes;
       row.shared_bytes += shared_bytes;
+      row.snapshot_bytes += snapshot_bytes;
       row.volumes.push(currentName(of));
-      rows.set(vm, row);
+      rows.set(keyOf(row), row);
     }
   }
-  return [...rows.values()].sort((a, b) => b.own_bytes - a.own_bytes || b.shared_bytes - a.shared_bytes);
+  const alone = (row: VmRow): number => row.own_bytes + row.snapshot_bytes;
+  return [...rows.values()].sort((a, b) => alone(b) - alone(a) || b.shared_bytes - a.shared_bytes);
 }
 
 export function SpaceUsage({ title, volumes }: { title: string; volumes: Volume[] }): ReactNode {
   const { run, isBusy } = useAttempt();
   const [measured, setMeasured] = useState<Measurement>();
+  const measureAll = (): void => void run(() => measure(volumes).then(setMeasured));
   const action = (
     <Action
       verb="Measure"
       on="the space"
       isLoading={isBusy || undefined}
       unavailable={!volumes.some(({ state }) => state === "online") && "This needs an online volume."}
-      onClick={() => run(() => measure(volumes).then(setMeasured))}
+      onClick={measureAll}
     />
   );
   return (
@@ -68,12 +76,22 @@ export function SpaceUsage({ title, volumes }: { title: string; volumes: Volume[
       {measured?.problems.map((problem) => (
         <Alert key={problem} variant="warning" isInline component="p" title={problem} />
       ))}
-      {measured && measured.spaces.length > 0 && <Tables spaces={measured.spaces} />}
+      {measured && measured.spaces.length > 0 && <Tables spaces={measured.spaces} onPurged={measureAll} />}
     </Panel>
   );
 }
 
-function Tables({ spaces }: { spaces: Space[] }): ReactNode {
+function Owner({ row: { vm, standing }, onPurged }: { row: VmRow; onPurged: () => void }): ReactNode {
+  if (standing === "present") return <a href={path`#/vms/${vm}`}>{vm}</a>;
+  if (standing === "elsewhere") return `${vm} (of another site)`;
+  return (
+    <div className="row">
+      {vm} (removed) <PurgeAction name={vm} onPurged={onPurged} />
+    </div>
+  );
+}
+
+function Tables({ spaces, onPurged }: { spaces: Space[]; onPurged: () => void }): ReactNode {
   return (
     <>
       <List
@@ -92,18 +110,20 @@ function Tables({ spaces }: { spaces: Space[] }): ReactNode {
       <List<VmRow>
         of="virtual machines"
         rows={vmsOf(spaces)}
-        keyOf={({ vm }) => vm}
+        keyOf={keyOf}
         textsOf={({ vm, volumes }) => [vm, ...volumes]}
         sortBy={{
           VM: (row) => row.vm,
           "Own blocks": (row) => row.own_bytes,
           "Shared blocks": (row) => row.shared_bytes,
+          "Only in snapshots": (row) => row.snapshot_bytes,
         }}
         columns={{
-          VM: ({ vm }) => <a href={path`#/vms/${vm}`}>{vm}</a>,
+          VM: (row) => <Owner row={row} onPurged={onPurged} />,
           "Own blocks": (row) => bytes(row.own_bytes),
           "Shared blocks": (row) => bytes(row.shared_bytes),
           ...(spaces.length > 1 && { Volumes: ({ volumes }) => volumes.join(", ") }),
+          "Only in snapshots": (row) => bytes(row.snapshot_bytes),
         }}
       />
     </>

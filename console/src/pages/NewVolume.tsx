@@ -4,6 +4,7 @@ import { useState } from "react";
 import { useAttempt } from "../api/attempt";
 import { complete } from "../api/orders";
 import { useRehearsal } from "../api/rehearsal";
+import { CONTROLS } from "../api/remedies";
 import type { FileSystem, Lun, Schemas } from "../api/types";
 import { bytes } from "../format";
 import { SelectField } from "../forms/SelectField";
@@ -60,7 +61,7 @@ function Steps() {
       <WizardStep id="lun" name="LUN" footer={{ isNextDisabled: !lun }}>
         <div className="stack">
           <LunChoice chosen={lun} allowsUsed={force} onChoose={setLun} />
-          <CheckField label="Overwrite a LUN that has data" value={force} onChange={setForce} />
+          <CheckField label={CONTROLS.overwrite} value={force} onChange={setForce} />
         </div>
       </WizardStep>
       <WizardStep id="details" name="Details" isDisabled={!lun} footer={{ isNextDisabled: !isAccepted }}>
@@ -108,7 +109,7 @@ function Steps() {
             />
             {(isUnfenced || failure?.detail.includes("--without-reservations")) && (
               <CheckField
-                label="Accept a LUN without reservations"
+                label={CONTROLS["without-reservations"]}
                 help="Nothing can then stop a hung node from writing to it, which can destroy the volume."
                 value={isUnfenced}
                 onChange={setUnfenced}

@@ -23,6 +23,7 @@ const SECTION_OF: Partial<Record<AlertKind, string>> = {
   "volume-maintenance": "volumes",
   "vm-paused": "vms",
   "vm-frozen": "vms",
+  "vm-hung": "vms",
   "node-down": "nodes",
   "group-failed": "groups",
   "vm-restarted": "vms",

@@ -14,6 +14,7 @@ import { Prose } from "../parts/Prose";
 import { StateOf } from "../parts/State";
 import { VmSnapshots } from "../snapshots/VmSnapshots";
 import { SITE_RECOVERY } from "../vms/away";
+import { CloudInit } from "../vms/CloudInit";
 import { isLibvirt } from "../vms/devices";
 import { Disks } from "../vms/Disks";
 import { Interfaces } from "../vms/Interfaces";
@@ -54,6 +55,7 @@ function Details({ vm }: { vm: Vm }): ReactNode {
       <Loaded from={resource}>
         {({ properties }) => (
           <>
+            <CloudInit properties={properties} />
             <Disks vm={vm} properties={properties} usage={usage} />
             <Interfaces vm={vm} properties={properties} running={usage.stats?.interfaces} />
           </>

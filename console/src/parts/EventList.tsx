@@ -1,7 +1,7 @@
 // Events, newest first, each with what its kind means.
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Event } from "../api/types";
-import { dateTime, NOTHING, sentence } from "../format";
+import { capitalized, dateTime, NOTHING } from "../format";
 import { useVolumeTitle } from "../volumes/names";
 import { List } from "./List";
 import { Loaded } from "./Loaded";
@@ -36,7 +36,7 @@ export function EventList(filter: Filter) {
             Message: ({ message, meaning, code }) => (
               <>
                 <Prose text={message} />
-                <Prose isSubtle text={`${sentence(meaning)} (${code})`} />
+                <Prose isSubtle text={`${capitalized(meaning)} (${code})`} />
               </>
             ),
             Node: ({ node }) => node ?? NOTHING,

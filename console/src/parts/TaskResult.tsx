@@ -1,8 +1,9 @@
 // What a finished task has produced.
 import type { ReactNode } from "react";
-import { findingsOf } from "../api/results";
+import { findingsOf, succeededIn } from "../api/results";
 import type { Task } from "../api/types";
 import { bytes, sentence } from "../format";
+import { someOf } from "../vms/names";
 import { FindingList } from "./FindingList";
 import { Prose } from "./Prose";
 import { State } from "./State";
@@ -21,8 +22,10 @@ export interface VolumeResult {
 export function TaskResult({ task }: { task: Task }): ReactNode {
   const result = (task.result ?? {}) as VolumeResult;
   const findings = findingsOf({ ...task, task });
+  const vms = succeededIn(task);
   const lines = [
     task.progress,
+    vms.length > 0 && `Succeeded for ${someOf(vms)}.`,
     result.bytes != null && `Discarded ${bytes(result.bytes)} of free space.`,
     result.grown_by_bytes != null &&
       `Grown by ${bytes(result.grown_by_bytes)} to ${bytes(result.lun_bytes ?? 0)}.`,

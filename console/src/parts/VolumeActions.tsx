@@ -3,6 +3,7 @@ import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { path, query } from "../api/client";
 import { order, submit } from "../api/orders";
+import { CONTROLS } from "../api/remedies";
 import type { ModeSpec, Volume, VolumeMove } from "../api/types";
 import { volumeTitle } from "../volumes/names";
 import { RenameDialog } from "../volumes/RenameDialog";
@@ -83,10 +84,13 @@ function OfflineDialog({ volume, ...opened }: DialogProps): ReactNode {
     submit(title, "POST", path`/v1/volumes/${volume.name}/stop` + query({ force: force || undefined }));
   return (
     <Dialog {...opened} isDanger onConfirm={stop}>
-      <p>No node can read or write {opened.on} while it is offline. Stop the virtual machines on it first.</p>
+      <p>
+        No node can read or write {opened.on} while it is offline. Stop the VMs and services that use it
+        first.
+      </p>
       <CheckField
-        label="Go ahead although guests are running from it"
-        help="They lose their storage."
+        label={CONTROLS["despite-guests"]}
+        help="The guests, shares and applications that use it lose their storage."
         value={force}
         onChange={setForce}
       />
@@ -106,7 +110,7 @@ function RemoveDialog({ volume, ...opened }: DialogProps): ReactNode {
         The cluster forgets {opened.on} and its settings. The data stays on the LUN, which you can add again.
       </p>
       <CheckField
-        label="Remove it although it is in use"
+        label={CONTROLS["force-removal"]}
         help="The VMs, resources and schedules that use it fail until you add it again."
         value={force}
         onChange={setForce}
@@ -134,9 +138,17 @@ function MoveDialog({ volume: { name, coordinator }, ...opened }: DialogProps): 
   );
 }
 
-function ModeDialog({ volume: { name, modes }, ...opened }: DialogProps): ReactNode {
-  const [mode, setMode] = useState<keyof typeof MODES>("usual");
-  const [node, setNode] = useState("");
+/** The mode that is requested for one node, or for all. */
+function modeOf({ maintenance, redirected, redirected_nodes }: Volume, node: string): keyof typeof MODES {
+  if (maintenance) return "maintenance";
+  return redirected || redirected_nodes?.includes(node) ? "redirected" : "usual";
+}
+
+function ModeDialog({ volume, ...opened }: DialogProps): ReactNode {
+  const { name, modes, redirected, redirected_nodes } = volume;
+  const [node, setNode] = useState((!redirected && !volume.maintenance && redirected_nodes?.[0]) || "");
+  const [chosen, setMode] = useState<keyof typeof MODES>();
+  const mode = chosen ?? modeOf(volume, node);
   const isMaintenance = mode === "maintenance";
   const spec: ModeSpec = node && !isMaintenance ? { node, redirected: mode === "redirected" } : MODES[mode];
   return (

@@ -20,8 +20,9 @@ type DialogProps = Props & { onClose: () => void };
 export function WorkloadActions({ kind, it }: Props) {
   const [asked, ask] = useState<"stop" | "move">();
   const isOff = ["stopped", "offline"].includes(it.state);
-  const isAway = "away_at" in it && it.away_at != null;
-  const canStart = !isAway && (isOff || ["failed", "partially online"].includes(it.state));
+  const isAway = it.away_at != null;
+  const isTemplate = "has_template" in it && it.has_template;
+  const canStart = !isAway && !isTemplate && (isOff || ["failed", "partially online"].includes(it.state));
   // A workload that finds no node is off, yet starts by itself later unless it is stopped.
   const canStop = !isOff || ("online" in it ? it.online : it.node != null);
   return (
@@ -46,7 +47,8 @@ function MoveDialog({ kind, it, onClose }: DialogProps) {
   const [to, setTo] = useState("");
   const [how, setHow] = useState<MoveHow>("live");
   const targets = useTargets(it.node);
-  const body: Move = { to: to || undefined, how };
+  const hasVms = !("vms" in it) || it.vms?.length !== 0;
+  const body: Move = { to: to || undefined, how: hasVms ? how : undefined };
   return (
     <Dialog
       verb="Move"
@@ -61,16 +63,18 @@ function MoveDialog({ kind, it, onClose }: DialogProps) {
           onChange={setTo}
           options={{ "": "Best available node", ...targets }}
         />
-        <Choice
-          label="Virtual machines"
-          value={how}
-          onChange={setHow}
-          options={{
-            live: "Keep running (live migration)",
-            quick: "Save and resume",
-            shutdown: "Shut down and restart",
-          }}
-        />
+        {hasVms && (
+          <Choice
+            label="Virtual machines"
+            value={how}
+            onChange={setHow}
+            options={{
+              live: "Keep running (live migration)",
+              quick: "Save and resume",
+              shutdown: "Shut down and restart",
+            }}
+          />
+        )}
       </Form>
     </Dialog>
   );

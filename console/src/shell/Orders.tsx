@@ -1,12 +1,13 @@
 // Shows each order. A success without warnings or notes disappears; anything else stays until it is dismissed.
 import { Alert, AlertActionCloseButton, AlertActionLink, Progress, Spinner } from "@patternfly/react-core";
-import { useEffect } from "react";
+import { Fragment, useEffect } from "react";
 import { path } from "../api/client";
 import { dismiss, type Order, order, useOrders } from "../api/orders";
-import { findingsOf } from "../api/results";
+import { findingsOf, succeededIn } from "../api/results";
 import { FindingList } from "../parts/FindingList";
 
 const SUCCESS_SHOWN_MS = 8_000;
+const VMS_SHOWN = 20;
 const VARIANTS = {
   running: "info",
   done: "success",
@@ -27,10 +28,11 @@ export function Orders() {
 }
 
 function Followed({ given }: { given: Order }) {
-  const { key, title, state, task, notes } = given;
+  const { key, title, state, task, notes, progress } = given;
   const findings = findingsOf(given);
   const warns = state === "done" && findings.warnings.length > 0;
-  const isTransient = state === "done" && notes.length === 0 && !warns;
+  const vms = given.namesVms ? succeededIn(task) : [];
+  const isTransient = state === "done" && notes.length === 0 && !warns && vms.length === 0;
   useEffect(() => {
     if (!isTransient) return;
     const timer = setTimeout(() => dismiss(key), SUCCESS_SHOWN_MS);
@@ -64,7 +66,20 @@ function Followed({ given }: { given: Order }) {
           )}
         </div>
       )}
+      {progress && <p className="clamped">{progress}</p>}
       <FindingList of={findings} />
+      {vms.length > 0 && (
+        <p>
+          VMs:{" "}
+          {vms.slice(0, VMS_SHOWN).map((vm, index) => (
+            <Fragment key={vm}>
+              {index > 0 && ", "}
+              <a href={path`#/vms/${vm}`}>{vm}</a>
+            </Fragment>
+          ))}
+          {vms.length > VMS_SHOWN && ` and ${vms.length - VMS_SHOWN} more, up to ${vms.at(-1)}`}
+        </p>
+      )}
       {given.isUnchanged && notes.length === 0 && <p>No change was needed.</p>}
     </Alert>
   );

@@ -1,5 +1,5 @@
 // The part of the address behind `#`: a section, an object, and a place on the object's page.
-import { useSyncExternalStore } from "react";
+import { useState, useSyncExternalStore } from "react";
 
 function subscribe(listener: () => void): () => void {
   addEventListener("hashchange", listener);
@@ -21,4 +21,14 @@ export function usePlace(): [string[], (...names: string[]) => void] {
   } catch {
     return [[], go];
   }
+}
+
+/** A choice that is stored in the browser's history entry, so that it survives Back and a reload. */
+export function useRemembered<T extends string>(key: string, initial: T): [T, (value: T) => void] {
+  const [value, setValue] = useState<T>(history.state?.[key] ?? initial);
+  function remember(to: T): void {
+    history.replaceState({ ...history.state, [key]: to }, "");
+    setValue(to);
+  }
+  return [value, remember];
 }

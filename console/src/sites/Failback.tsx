@@ -3,6 +3,7 @@ import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
+import { CONTROLS } from "../api/remedies";
 import type { Schemas, Site, Vm } from "../api/types";
 import { TrustField } from "../backups/TrustField";
 import { Collapsed } from "../forms/Collapsed";
@@ -57,7 +58,7 @@ function Failback({ site, vms, ...opened }: Opened & Props): ReactNode {
       </p>
       <Form>
         <TextField
-          label="First site"
+          label={CONTROLS["choose-host"]}
           isRequired
           help="A host of that cluster that every node reaches with SSH. With HOST:VOLUME, all files go to that volume instead of their original ones."
           {...bind("to", "")}

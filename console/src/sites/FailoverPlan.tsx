@@ -2,6 +2,7 @@
 import { Alert } from "@patternfly/react-core";
 import type { ReactNode } from "react";
 import { EVERY_MS, usePoll } from "../api/poll";
+import { worded } from "../api/remedies";
 import type { FailoverStep, Site } from "../api/types";
 import { dateTime, NOTHING, sentence } from "../format";
 import { DialogAction } from "../parts/Dialog";
@@ -72,10 +73,10 @@ function Plan({ steps }: { steps: FailoverStep[] }): ReactNode {
         sortBy={{ VM: (step) => step.vm, "Replica age": (step) => -(step.replica_unix_ms ?? 0) }}
         columns={{
           VM: ({ vm }) => vm,
-          Action: ({ action, refusal }) => (
+          Action: ({ action, refusal, remedies }) => (
             <>
               <State is={STATES[action] ?? action} text={ACTIONS[action]} />
-              {refusal && <Prose text={sentence(refusal)} />}
+              {refusal && <Prose text={sentence(worded(refusal, remedies))} />}
             </>
           ),
           Writes: writesOf,

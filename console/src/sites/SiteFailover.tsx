@@ -4,6 +4,7 @@ import { type ReactNode, useState } from "react";
 import { query } from "../api/client";
 import { submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
+import { CONTROLS } from "../api/remedies";
 import type { FailoverStep, Schemas, Volume } from "../api/types";
 import { TrustField } from "../backups/TrustField";
 import { Collapsed } from "../forms/Collapsed";
@@ -95,7 +96,7 @@ export function SiteFailover(opened: Opened): ReactNode {
           />
         ) : (
           <CheckField
-            label="Accept the loss of writes"
+            label={CONTROLS["accept-loss"]}
             help="If the other site is silent, also use a replica that is known to be older than its VM's stop. Otherwise that VM is refused."
             {...bind("accept_loss", false)}
           />
@@ -125,7 +126,7 @@ export function SiteFailover(opened: Opened): ReactNode {
           />
           {vms.length === 1 && (
             <TextField
-              label="Replica"
+              label={CONTROLS["choose-replica"]}
               placeholder="The newest"
               help={!test && "If the other site responds, this needs force."}
               {...bind("snapshot", "")}
@@ -133,7 +134,7 @@ export function SiteFailover(opened: Opened): ReactNode {
           )}
           {!test && (
             <CheckField
-              label="Force: use the replicas without asking the other site"
+              label={CONTROLS["force-failover"]}
               help="Later writes are lost, and bridges are not checked. The VMs run at both sites until the other site learns of the failover and stops them."
               {...bind("force", false)}
             />

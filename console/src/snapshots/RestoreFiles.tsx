@@ -3,6 +3,7 @@ import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { path } from "../api/client";
 import { complete } from "../api/orders";
+import { CONTROLS } from "../api/remedies";
 import type { Schemas } from "../api/types";
 import { PathsField } from "../files/PathsField";
 import { dateTime } from "../format";
@@ -40,7 +41,7 @@ export function RestoreFiles({ set, ...opened }: Opened & { set: SnapshotSet }):
           onChange={setPaths}
         />
         <CheckField
-          label="Merge"
+          label={CONTROLS.merge}
           help="Keeps the files that were created since. Otherwise each directory becomes equal to its copy."
           value={merge}
           onChange={setMerge}

@@ -33,11 +33,20 @@ export function SnapshotActions({ set, all }: { set: SnapshotSet; all: Snapshot[
         }
       />
       {vm && (
-        <DialogAction
-          {...action}
-          verb="Clone"
-          dialog={(opened) => <CloneVm {...opened} vm={vm} snapshot={set.name} />}
-        />
+        <>
+          <DialogAction
+            {...action}
+            verb="Restore files"
+            on={`of ${action.on}`}
+            isDanger
+            dialog={(opened) => <RestoreFiles {...opened} set={set} />}
+          />
+          <DialogAction
+            {...action}
+            verb="Clone"
+            dialog={(opened) => <CloneVm {...opened} vm={vm} snapshot={set.name} />}
+          />
+        </>
       )}
       <DialogAction
         {...action}

@@ -4,6 +4,7 @@ import { EVERY_MS, usePoll } from "../api/poll";
 import type { Snapshots } from "../api/types";
 import { Backups } from "../backups/Backups";
 import { Protection } from "../backups/Protection";
+import { RemovedVms } from "../backups/RemovedVms";
 import { DialogAction } from "../parts/Dialog";
 import { Empty } from "../parts/Empty";
 import { Loaded } from "../parts/Loaded";
@@ -32,6 +33,7 @@ export function SnapshotsPage({ name }: { name?: string }): ReactNode {
               <Backups />
             </Restricted>
           ),
+          "Removed VMs": <RemovedVms />,
           "Site recovery": <SiteRecovery />,
         }}
       />

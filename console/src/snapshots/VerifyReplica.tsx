@@ -3,6 +3,7 @@ import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { path } from "../api/client";
 import { submit } from "../api/orders";
+import { CONTROLS } from "../api/remedies";
 import { wholeNumber } from "../forms/numbers";
 import { Dialog, type Opened } from "../parts/Dialog";
 import { TextField } from "../parts/Fields";
@@ -21,7 +22,7 @@ export function VerifyReplica({ set, ...opened }: Opened & { set: SnapshotSet })
       <p>Both copies are read completely. A difference raises an alert.</p>
       <Form>
         <TextField
-          label="Other copy"
+          label={CONTROLS["choose-copy"]}
           help="VOLUME or HOST:VOLUME. Leave it empty for the replica of its schedule."
           value={to}
           onChange={setTo}

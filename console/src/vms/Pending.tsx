@@ -34,6 +34,9 @@ export function PendingMark({
   );
 }
 
+const withUnit = (property: string, value?: string | null): string | null | undefined =>
+  property === "memory_mib" && value && /^\d+$/.test(value) ? `${value} MiB` : value;
+
 export function PendingChanges({ vm }: { vm: Vm }): ReactNode {
   const absent = useRefusal("administer") ? "hidden" : "not set";
   if (!vm.pending_changes?.length) return null;
@@ -46,8 +49,8 @@ export function PendingChanges({ vm }: { vm: Vm }): ReactNode {
         keyOf={({ property }) => property}
         columns={{
           Property: ({ property }) => property,
-          Running: ({ running }) => <p>{running ?? absent}</p>,
-          Configured: ({ configured }) => <p>{configured ?? absent}</p>,
+          Running: ({ property, running }) => <p>{withUnit(property, running) ?? absent}</p>,
+          Configured: ({ property, configured }) => <p>{withUnit(property, configured) ?? absent}</p>,
           Actions: (change) => <Revert vm={vm} change={change} />,
         }}
       />

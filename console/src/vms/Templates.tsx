@@ -2,9 +2,10 @@
 import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { path } from "../api/client";
-import { submit } from "../api/orders";
+import { createVms, submit } from "../api/orders";
 import { EVERY_MS, usePoll } from "../api/poll";
 import type { Schemas, Vm, Volume } from "../api/types";
+import { mebibytes } from "../format";
 import { Collapsed } from "../forms/Collapsed";
 import { wholeNumber } from "../forms/numbers";
 import { SelectField } from "../forms/SelectField";
@@ -46,6 +47,12 @@ export function DeployAction({ template }: { template: Vm }): ReactNode {
 const BLANK = {
   vms: "",
   count: "",
+  first: "",
+  cpus: "",
+  memory_mib: "",
+  disk_size_mib: "",
+  disks_mib: "",
+  vlan: "",
   volume: "",
   addressing: "",
   address: "",
@@ -66,11 +73,21 @@ function Deploy({ template, ...opened }: Opened & { template: Vm }): ReactNode {
   const line = (key: Key): string | undefined => texts[key].trim() || undefined;
   // Indentation and the last newline matter in YAML and in scripts.
   const document = (key: Key): string | undefined => line(key) && texts[key];
+  const whole = (what: string, key: Key): number | undefined =>
+    line(key) ? wholeNumber(what, texts[key]) : undefined;
   const { addressing } = texts;
   const vms = namesIn(texts.vms);
   const body = (): Partial<Schemas["Deployment"]> => ({
     vms,
-    count: line("count") ? wholeNumber("The count", texts.count) : undefined,
+    count: whole("The count", "count"),
+    first: line("count") ? whole("The first number", "first") : undefined,
+    cpus: whole("The number of CPUs", "cpus"),
+    memory_mib: line("memory_mib"),
+    disk_size_mib: line("disk_size_mib"),
+    disks_mib: line("disks_mib")
+      ?.split(",")
+      .map((size) => size.trim()),
+    vlan: whole("The VLAN", "vlan"),
     volume: line("volume"),
     ...(addressing === "static" && { address: line("address"), gateway: line("gateway") }),
     ...(addressing === "custom" ? { network_config: document("network_config") } : { dns: line("dns") }),
@@ -87,7 +104,7 @@ function Deploy({ template, ...opened }: Opened & { template: Vm }): ReactNode {
     <Dialog
       {...opened}
       isDisabled={!isComplete}
-      onConfirm={(title) => submit(title, "POST", path`/v1/vms/${template.name}/deployments`, body())}
+      onConfirm={(title) => createVms(title, "POST", path`/v1/vms/${template.name}/deployments`, body())}
     >
       <p>
         {isLibvirt(template)
@@ -98,8 +115,31 @@ function Deploy({ template, ...opened }: Opened & { template: Vm }): ReactNode {
         <TextField label="Names" isRequired help="Separated by commas." {...bind("vms")} />
         <TextField
           label="Count"
-          help={`Optional: create this many for each name, as ${vms[0] ?? "web"}1, ${vms[0] ?? "web"}2 and so on.`}
+          help={`Optional: create this many for each name, as ${vms[0] ?? "web"}1, ${vms[0] ?? "web"}2 and so on. Those that exist are kept, so a higher count continues a series.`}
           {...bind("count")}
+        />
+        {line("count") && <TextField label="First number" placeholder="1" {...bind("first")} />}
+        <TextField label="CPUs" placeholder={String(template.cpus)} {...bind("cpus")} />
+        <TextField
+          label="Memory"
+          placeholder={mebibytes(template.memory_mib)}
+          help="Such as 4G. A number alone means MiB."
+          {...bind("memory_mib")}
+        />
+        <TextField
+          label="Size of the first disk"
+          help="Optional: it grows to this size, such as 40G."
+          {...bind("disk_size_mib")}
+        />
+        <TextField
+          label="Extra disks"
+          help="Optional: the sizes of empty disks, separated by commas."
+          {...bind("disks_mib")}
+        />
+        <TextField
+          label="VLAN"
+          help="Optional: the tag of the first interface, or 0 for none."
+          {...bind("vlan")}
         />
         <SelectField
           label="Volume"

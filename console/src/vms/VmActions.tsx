@@ -149,7 +149,10 @@ function RemoveVm({ vm, isTemplate, ...opened }: Opened & { vm: string; isTempla
     leaveAfter(complete(title, "DELETE", path`/v1/vms/${vm}` + query({ disks: withDisks || undefined })));
   return (
     <Dialog {...opened} isDanger isDisabled={isTemplate && !withDisks} onConfirm={remove}>
-      <p>The configuration of {vm} is deleted. Its snapshots are kept.</p>
+      <p>
+        The configuration of {vm} is deleted. Its snapshots, replicas and backups stay until they expire or
+        you purge them under Snapshots.
+      </p>
       {isTemplate && (
         <p>
           A template is removed only with its disks. To keep them, convert it to a VM first. The VMs that were

@@ -3,6 +3,7 @@ import { Form } from "@patternfly/react-core";
 import { type ReactNode, useState } from "react";
 import { path } from "../api/client";
 import { complete, submit } from "../api/orders";
+import { CONTROLS } from "../api/remedies";
 import type { Lun, Schemas } from "../api/types";
 import { Dialog, type Opened } from "../parts/Dialog";
 import { CheckField, TextField } from "../parts/Fields";
@@ -51,7 +52,7 @@ export function AddDialog(opened: Opened): ReactNode {
           <>
             <LunChoice chosen={lun} allowsUsed onChoose={setLun} />
             <CheckField
-              label="Remove another cluster's reservation keys"
+              label={CONTROLS["clear-keys"]}
               help="Only if that cluster is shut down permanently. Two clusters on one LUN destroy its data."
               value={clearsKeys}
               onChange={setClearsKeys}
