@@ -336,7 +336,7 @@ test-outages: lab-deps test-build
 
 test-backups: lab-deps build
 	@scripts/deps.sh unit snapshots backups
-	$(LAB_TEST) backups:: fleet:: sites::
+	$(LAB_TEST) backups:: fleet:: sites:: copies::a_fleet
 
 test-operations: lab-deps test-build
 	@scripts/deps.sh long
