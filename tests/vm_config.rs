@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, ensure};
 use csv_tests::groups::Groups;
-use csv_tests::lab::{Lab, MOUNT};
+use csv_tests::lab::{Lab, MOUNT, VOLUME};
 use csv_tests::wait;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -79,11 +79,32 @@ fn edits_wait_for_a_cold_start() -> anyhow::Result<()> {
 
     ctl(&lab, "vm stop a --save")?;
     lab.sh("n2", &format!("printf x | dd of={MOUNT}/old bs=1 seek=8M conv=notrunc,fsync status=none"))?;
+    ensure!(
+        show(&lab)?["doing"].to_string().contains("boots it"),
+        "a state that cannot be resumed is shown as saved"
+    );
     ctl(&lab, "vm start a")?;
     ensure!(boot_id(&lab)? != boot, "the saved memory was resumed on a modified image");
+    ensure!(!lab.sh("n1", &format!("ls {MOUNT}"))?.contains("vmstate"), "the unusable state was kept");
     counts_on(&lab, "new")?;
     ensure!(show(&lab)?["pending_changes"] == json!([]), "a cold start applies all changes");
     ensure!(card_slot(&lab)? == slot, "the second disk has moved the network card");
+
+    let (boot, shown) = (boot_id(&lab)?, show(&lab)?);
+    lab.sh(shown["node"].as_str().unwrap_or_default(), &format!("kill -STOP {}", shown["guest"]["pid"]))?;
+    wait::until("the VM to show as hung", DEADLINE, || Ok((show(&lab)?["state"] == "hung").then_some(())))?;
+    ctl(&lab, "vm control a resume")?;
+    let refuses = |command: &str, why: &str| {
+        let said = lab.sh("n1", &format!("! csvctl {command} 2>&1"))?;
+        ensure!(said.contains(why), "{command}: {said}");
+        Ok(())
+    };
+    refuses("vm set a --memory 4000G", "no node has enough memory")?;
+    ctl(&lab, &format!("vm set a --set disk1={MOUNT}/absent"))?;
+    refuses("vm reboot a", "does not exist")?;
+    refuses("vm move a --shutdown", "does not exist")?;
+    ctl(&lab, &format!("vm set a --set disk1={MOUNT}/second"))?;
+    ensure!(boot_id(&lab)? == boot, "a refused command has restarted the guest");
 
     // A directory in its place keeps the state from being written.
     lab.sh("n1", &format!("mkdir {MOUNT}/new.vmstate.part"))?;
@@ -95,6 +116,15 @@ fn edits_wait_for_a_cold_start() -> anyhow::Result<()> {
     let said = lab.sh("n1", &format!("! csvctl node drain {to} 2>&1"))?;
     ensure!(said.contains("restarted from their disks"), "the drain did not report the restart: {said}");
     ctl(&lab, &format!("node resume {to}"))?;
-    ctl(&lab, "vm stop a --kill")?;
+    lab.sh("n1", &format!("rmdir {MOUNT}/new.vmstate.part"))?;
+    for step in ["vm snapshot a first", "vm stop a --save", "vm restore a first"] {
+        ctl(&lab, step)?;
+    }
+    ensure!(!lab.sh("n1", &format!("ls {MOUNT}"))?.contains("vmstate"), "a restore has kept the saved state");
+
+    ctl(&lab, "group add app")?;
+    ctl(&lab, &format!("resource add app --group app --type ClusterSharedVolume --set volume={VOLUME}"))?;
+    ctl(&lab, "group online app")?;
+    refuses(&format!("volume offline {VOLUME}"), "services would lose their storage: app on")?;
     lab.finish()
 }
