@@ -26,7 +26,7 @@ async function leaveAfter(removal: Promise<unknown>): Promise<void> {
 export function VmActions({ vm }: { vm: Vm }): ReactNode {
   const { name } = vm;
   const unlessStopped = !["stopped", "failed"].includes(vm.state) && "Stop it first.";
-  const toggle = vm.state === "paused" ? "Resume" : "Pause";
+  const toggle = ["paused", "hung"].includes(vm.state) ? "Resume" : "Pause";
   const clone = (
     <DialogAction
       verb="Clone"

@@ -7,7 +7,7 @@ export type Properties = Record<string, string>;
 
 export const isLibvirt = (vm: Vm): boolean => vm.kind === "LibvirtDomain";
 /** It has a guest that responds to verbs. */
-export const isActive = (vm: Vm): boolean => ["running", "frozen", "paused"].includes(vm.state);
+export const isActive = (vm: Vm): boolean => ["running", "frozen", "paused", "hung"].includes(vm.state);
 /** To list the devices of a libvirt guest, the node starts a process that reads its definition. */
 export const devicesEveryMs = (vm: Vm): number => (isLibvirt(vm) ? EVERY_MS.rarely : EVERY_MS.list);
 
