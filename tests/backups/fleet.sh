@@ -51,6 +51,9 @@ deployed_vms_share_its_blocks() {
     refused 'has the address 10.0.0.12 already' vm deploy base late --address 10.0.0.12/24
     csvctl vm deploy base web --count 3 --address 10.0.0.11/24 --gateway 10.0.0.1
     equal "$(property web3 cloud_address)" 10.0.0.13/24
+    printf '#cloud-config\na:\tb\n' | gzip >$LAB/tab.gz
+    refused 'line 2: a tab' vm deploy base late --user-data $LAB/tab.gz
+    refused 'is it a network configuration' vm set far2 --set 'cloud_network_config=a: b'
     refused 'has the address 10.0.0.12 already' vm set web3 --set cloud_address=10.0.0.12/24
     csvctl vm rename web3 old
     csvctl vm deploy base web --first 3 --memory 48 --disk-size 16M --add-disk 1G

@@ -51,6 +51,7 @@ fn rehearse(
     NewVm { name, settings, .. }: &NewVm,
 ) -> Result<()> {
     let properties = deployment::properties(template, settings);
+    csv_vm::qemu::cloud_init::check_edit(&BTreeMap::new(), &properties).map_err(Problem::invalid)?;
     call.rehearsal(vec![name.clone()])
         .order_all(db, edits::definition(db, name, &template.kind, properties)?)
         .map(drop)
