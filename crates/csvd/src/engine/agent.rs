@@ -622,7 +622,14 @@ impl Agent {
             let (name, node, epoch) = (self.volume.name.clone(), engine.me(), *epoch);
             return self.propose(engine, Command::VolumeStartFailed { name, epoch, node, why });
         }
-        let done = self.execute(engine, memory, step, status);
+        // Before the key is noted, so that a refusal does not use up an admission.
+        let tested = match (step, &self.device) {
+            (Step::Register { generation }, Some(device)) => {
+                super::fence_test::before_registration(engine, &self.volume.name, device, *generation)
+            }
+            _ => Ok(()),
+        };
+        let done = tested.and_then(|()| self.execute(engine, memory, step, status));
         if registers {
             self.count_registrations(engine, memory, &done);
         }
@@ -725,9 +732,6 @@ impl Agent {
                 let (id, me) = (engine.db.read().id, engine.me());
                 let older =
                     |key| parse_own_key(id, key).is_some_and(|(node, of)| node == me && of < generation);
-                if let Some(device) = &self.device {
-                    super::fence_test::before_registration(engine, &self.volume.name, device, key)?;
-                }
                 if let Some(note) = memory.fencing.insert(self.reservations()?).register(key, older)? {
                     engine.event(&self.volume.name, "reservation", note);
                 }

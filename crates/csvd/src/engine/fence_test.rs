@@ -2,7 +2,7 @@
 
 use super::Engine;
 use anyhow::{Result, bail};
-use csv_cluster::db::{Command, parse_own_key};
+use csv_cluster::db::{Command, parse_own_key, reservation_key};
 use csv_lun::array::Array;
 use csv_node_tools::fence_test::deferred::{self, Verdict};
 use std::path::Path;
@@ -12,13 +12,14 @@ use std::time::Duration;
 const LIMIT: Duration = Duration::from_secs(5);
 
 /// Fails if the array lets this node write without a key. A test that shows nothing is repeated at the next registration of any node.
-pub(super) fn before_registration(engine: &Engine, name: &str, device: &Path, key: u64) -> Result<()> {
+pub(super) fn before_registration(engine: &Engine, name: &str, device: &Path, generation: u32) -> Result<()> {
     let (cluster, me, pending) = {
         let db = engine.db.read();
         let volume = db.volumes.get(name).map(|volume| volume.id);
         (db.id, engine.me(), volume.filter(|id| db.properties.contains_key(&deferred::pending_key(id))))
     };
     let Some(volume) = pending else { return Ok(()) };
+    let key = reservation_key(cluster, me, generation);
     let is_peer = move |key| parse_own_key(cluster, key).is_some_and(|(node, _)| node != me);
     let ((report, result), lun) = (std::sync::mpsc::sync_channel(1), device.to_owned());
     let test = move || report.send(deferred::run(&lun, volume, key, is_peer)).is_ok();

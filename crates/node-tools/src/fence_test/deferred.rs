@@ -78,6 +78,33 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_lun_passes_only_while_a_peer_reserves_it_and_it_rejects_the_write() {
+        let dir = tempfile::tempdir_in("/var/tmp").unwrap();
+        let (device, volume_id) = (dir.path().join("lun"), VolumeId(uuid::Uuid::new_v4()));
+        std::fs::write(&device, vec![0; 4 << 20]).unwrap();
+        let label = csv_ondisk::Label {
+            seq: 0,
+            volume_id,
+            cluster_id: uuid::Uuid::new_v4(),
+            name: "V".into(),
+            fs: csv_ondisk::FsKind::Ext4,
+            fs_bytes: 1 << 20,
+            created_unix_s: 0,
+            epoch: csv_types::Epoch(0),
+            owner: csv_types::NodeId(0),
+            in_use: false,
+            alive_at: None,
+        };
+        label::write_label(&Lun::open(&device, LunOptions::default()).unwrap(), &label).unwrap();
+        let test = |key, peer| run(&device, volume_id, key, |found| found == peer).unwrap();
+        assert_eq!(test(2, 1), Verdict::Open);
+        let reservations = Reservations::open(&device).unwrap();
+        reservations.ensure_registered(1).and_then(|_| reservations.ensure_reserved(1)).unwrap();
+        assert_eq!([test(2, 1), test(2, 3)], [Verdict::Passed(1), Verdict::Open]);
+        assert_eq!(test(1, 1), Verdict::Failed(device.clone()), "the array takes the node for its peer");
+    }
+
+    #[test]
     fn one_accepted_write_fails_the_lun_unless_its_keys_have_changed() {
         let (rejected, accepted) = ((PathBuf::from("sda"), false), (PathBuf::from("sdb"), true));
         let both = [rejected.clone(), accepted];

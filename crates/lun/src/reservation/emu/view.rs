@@ -5,12 +5,15 @@ use super::{Store, loopdev};
 use crate::reservation::error::{Errors, PrOp};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The emulation as one open file LUN sees it.
 #[derive(Debug)]
 pub(crate) struct View {
     store: Store,
     loop_index: Option<u32>,
+    /// The loop device has registered once, so the kernel keeps it out when it must not write.
+    is_known: AtomicBool,
 }
 
 impl View {
@@ -28,16 +31,27 @@ impl View {
             (backing, Some(index))
         };
         let store = Store::new(backing, Errors(Arc::clone(path)));
-        Some(View { store, loop_index })
+        Some(View { store, loop_index, is_known: false.into() })
     }
 
-    /// May a node with this key write the plain file? Reads the registry, when there is one. Always true for a loop
-    /// device, where the kernel sees to it.
+    /// May a node with this key write? Reads the registry, when there is one. For a loop device, the kernel sees to it.
     pub(crate) fn may_write(&self, key: Option<u64>) -> bool {
-        let nexus = Nexus::File { key: key.unwrap_or(0) };
+        if let Some(index) = self.loop_index {
+            return key.is_none() || self.is_known.load(Ordering::Relaxed) || !self.is_unregistered(index);
+        }
         // A damaged registry keeps everybody out.
-        self.loop_index.is_some()
-            || self.store.read(PrOp::ReadKeys).is_ok_and(|registry| registry.may_write(nexus))
+        let nexus = Nexus::File { key: key.unwrap_or(0) };
+        self.store.read(PrOp::ReadKeys).is_ok_and(|registry| registry.may_write(nexus))
+    }
+
+    /// Is the LUN reserved against a loop device that has never registered, and that the kernel therefore lets write?
+    fn is_unregistered(&self, index: u32) -> bool {
+        let (Ok(registry), Ok(nexus)) = (self.store.read(PrOp::ReadKeys), loopdev::nexus(index)) else {
+            return false;
+        };
+        let is_known = registry.known.iter().any(|one| one.nexus == nexus);
+        self.is_known.store(is_known, Ordering::Relaxed);
+        !is_known && !registry.may_write(nexus)
     }
 
     /// Has this node lost its access? To be asked after an error of the device.
