@@ -79,10 +79,9 @@ fn edits_wait_for_a_cold_start() -> anyhow::Result<()> {
 
     ctl(&lab, "vm stop a --save")?;
     lab.sh("n2", &format!("printf x | dd of={MOUNT}/old bs=1 seek=8M conv=notrunc,fsync status=none"))?;
-    ensure!(
-        show(&lab)?["doing"].to_string().contains("boots it"),
-        "a state that cannot be resumed is shown as saved"
-    );
+    wait::until("the VM to show that it cannot resume", DEADLINE, || {
+        Ok(show(&lab)?["doing"].to_string().contains("boots it").then_some(()))
+    })?;
     ctl(&lab, "vm start a")?;
     ensure!(boot_id(&lab)? != boot, "the saved memory was resumed on a modified image");
     ensure!(!lab.sh("n1", &format!("ls {MOUNT}"))?.contains("vmstate"), "the unusable state was kept");

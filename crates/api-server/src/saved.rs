@@ -28,7 +28,7 @@ impl SavedGuests {
             let saved = |vm: &Resource| {
                 let properties = locator.visit_saved(&vm.name, &vm.kind, &vm.properties)?;
                 let resumes = !locator.is_saved_state_outdated(&vm.name, &vm.properties);
-                Some((vm.name.clone(), resumes.then_some(properties)))
+                Some((vm.name.clone(), resumes.then(|| csv_vm::qemu::effective(&properties, &vm.properties))))
             };
             vms.iter().filter_map(saved).collect()
         })

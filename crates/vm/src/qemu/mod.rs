@@ -131,7 +131,7 @@ pub(crate) use foreign::recognize as recognize_foreign;
 pub(crate) use migrate::in_uri;
 pub(crate) use needs::needs;
 pub(crate) use pending::SECRET;
-pub use pending::{Difference, differences};
+pub use pending::{Difference, differences, effective};
 pub use process::installed_version;
 pub(crate) use qcow2::{MAGIC as QCOW2_MAGIC, backing_file};
 pub(crate) use save::{metadata_path, saved_images, saved_properties};

@@ -54,7 +54,8 @@ pub(crate) fn fixed(properties: &Properties) -> Properties {
 }
 
 /// The properties with which to continue a guest that was started with `started`.
-pub(crate) fn effective(started: &Properties, configured: &Properties) -> Properties {
+#[must_use]
+pub fn effective(started: &Properties, configured: &Properties) -> Properties {
     let mut properties = only(configured, |name| HOST_SIDE.contains(&name));
     properties.extend(fixed(started));
     properties
