@@ -1,4 +1,4 @@
-"""Measure lists, rankings and the collection of metrics with hundreds of running VMs, each with a week of history."""
+"""Measure an evacuation, lists, rankings and the collection of metrics with hundreds of VMs."""
 
 import argparse
 import json
@@ -7,6 +7,7 @@ import random
 import struct
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 from bench_scale import Cluster
@@ -17,6 +18,7 @@ ANSWER_S_MAX = 1
 CPU_PERCENT_PER_100_MAX = 2
 HISTORY_MIB_MAX = 1
 ROUNDS = 5
+EVACUATED, EVACUATED_RUNNING, TEMPLATE_MIB, GROWTH_MAX = 150, 10, 32, 1.2
 # Six rounds of sampling.
 OBSERVED_S = 60
 SETTLE_S = 15
@@ -38,6 +40,7 @@ HALTING_GUEST = bytes.fromhex("b030 e643 e640 e640 fa f4").ljust(510, b"\0") + b
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--vms", type=int, default=300, help="number of VMs; each needs about 40 MiB")
+    parser.add_argument("--only", choices=["evacuation", "metrics"], help="run one part")
 
 
 def cpu_percent(cluster: Cluster) -> float:
@@ -65,7 +68,44 @@ def add_a_week(directory: Path) -> None:
             (directory / str(day) / file.name).write_bytes(records)
 
 
+def used_mib(lab: Lab, volume: str) -> float:
+    time.sleep(SETTLE_S)
+    return int(lab.sh(f"df -B1 --output=used /ClusterStorage/{volume}/ | tail -n 1", "n1")) / 2**20
+
+
+def evacuation(args: argparse.Namespace) -> Iterator[Result]:
+    """Each VM has overwritten 256 KiB of the template's data, at a place of its own."""
+    with start_lab(args.programs, "evacuation", "--nodes", "1", "--size", "1G", "--disk", "1G:Target") as lab:
+        device = json.loads((lab.dir / "lab.json").read_text())["nodes"][0]["disk_luns"]["Target"]
+        sh = partial(lab.sh, node="n1")
+        sh(f"csvctl volume create --name Target --lun {device}; csvctl volume add Target; csvctl volume wait")
+        empty = [used_mib(lab, volume) for volume in (VOLUME_NAME, "Target")]
+        (lab.dir / "guest").write_bytes(HALTING_GUEST + os.urandom(TEMPLATE_MIB * 2**20 - len(HALTING_GUEST)))
+        sh(f"cp {lab.dir}/guest idle.img; sync idle.img")
+        sh("csvctl vm add idle --disk $PWD/idle.img --memory 16 --set accelerator=tcg")
+        sh(f"csvctl vm template idle; csvctl vm deploy idle vm --count {EVACUATED}")
+        write = f"dd if=/dev/urandom of=vm$n/vm$n.img bs=256K count=1 seek=$((n % {TEMPLATE_MIB * 4 - 1} + 1))"
+        sh(f"for n in $(seq {EVACUATED}); do {write} conv=notrunc,fsync status=none; done")
+        sh("csvctl vm batch start " + " ".join(f"vm{number + 1}" for number in range(EVACUATED_RUNNING)))
+        checksums = "md5sum */vm*.img"
+        before, source, begun = sh(checksums), used_mib(lab, VOLUME_NAME) - empty[0], time.monotonic()
+        sh(f"csvctl volume evacuate {VOLUME_NAME} --to Target")
+        yield Result(f"evacuate {EVACUATED} VMs (s)", [time.monotonic() - begun])
+        if sh(f"cd /ClusterStorage/Target; {checksums}") != before:
+            raise Failure("the evacuation has changed a disk")
+        target = used_mib(lab, "Target") - empty[1]
+        yield Result("their space before (MiB)", [source])
+        yield Result("their space on the target (times that)", [target / source], GROWTH_MAX)
+
+
 def run(args: argparse.Namespace) -> Iterator[Result]:
+    for part in (evacuation, metrics):
+        if args.only in (None, part.__name__):
+            yield from part(args)
+
+
+def metrics(args: argparse.Namespace) -> Iterator[Result]:
+    """The VMs run, and each has a week of history."""
     with start_lab(args.programs, "fleet", "--all-paths") as lab:
         cluster = Cluster(lab, NODES)
         (lab.dir / "guest").write_bytes(HALTING_GUEST)

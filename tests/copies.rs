@@ -53,6 +53,17 @@ fn a_copy_has_an_owner_and_stays_private() -> Result<()> {
     lab.finish()
 }
 
+#[test]
+#[ignore = "takes three minutes: make test-backups"]
+fn a_fleet_keeps_its_size_until_it_is_purged() -> Result<()> {
+    let lab = one_node("families")?;
+    run(
+        &lab,
+        &["two_families_are_deployed", "moves_and_restores_keep_blocks_shared", "removed_vms_leave_nothing"],
+    )?;
+    lab.finish()
+}
+
 /// The last part follows the manual's procedure for a LUN that is lost for good.
 #[test]
 fn a_full_or_lost_volume_is_no_trap() -> Result<()> {

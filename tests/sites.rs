@@ -133,6 +133,26 @@ fn a_failover_starts_what_ran_and_in_its_order() -> Result<()> {
     sites.finish()
 }
 
+#[test]
+#[ignore = "needs sshd: make test-backups"]
+fn the_replicas_of_a_removed_vm_expire_or_are_purged_at_the_second_site() -> Result<()> {
+    let sites = Sites::up("Replica")?;
+    sites.run_all(&[
+        (
+            FIRST,
+            "for name in brief purged kept; do put $V/$name.img 0; add $name $V/$name.img; done
+             csvctl snapshot schedule set often --vms brief --every 10s --keep 1 --replicate-to site2:Replica
+             csvctl snapshot schedule set daily --vms purged,kept --every 1d --keep 2 --replicate-to site2:Replica
+             for name in often daily; do csvctl snapshot schedule run $name; done
+             for name in brief purged; do within 30 csvctl vm remove $name --disks; done",
+        ),
+        (SECOND, "within 60 says 'purged (removed)' vm top --sort space; says 'kept (replica)' vm top --sort space"),
+        (FIRST, "csvctl vm purge purged; is_clean() { says 'No removed' vm removed; }; within 90 is_clean"),
+        (SECOND, "equal \"$(snapshots | cut -d@ -f1 | uniq)\" kept"),
+    ])?;
+    sites.finish()
+}
+
 /// Checks each line of `all_counts`: no write is lost, and the guest has booted and shut down so often since.
 fn check_counts(before: &str, after: &str, (boots, shutdowns): (u32, u32)) -> Result<()> {
     let numbers = |text: &str| text.split_whitespace().map(str::parse).collect::<Result<Vec<u32>, _>>();

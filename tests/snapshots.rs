@@ -335,7 +335,7 @@ tee "$0.input" | sh -c "$*"
     Ok(())
 }
 
-/// A full volume deletes an undo snapshot that holds space, and keeps one that holds none. The schedule `often` continues.
+/// A full volume deletes the spare snapshot of the schedule `often`, which continues, and keeps what restores have promised.
 fn a_full_volume_is_pruned(lab: &Lab) -> anyhow::Result<()> {
     sh(lab, "n1", "mkdir u; csvctl snapshot create empty u")?;
     for change in ["echo only >u/copy", "put u/bulk 0 512"] {
@@ -348,10 +348,10 @@ fn a_full_volume_is_pruned(lab: &Lab) -> anyhow::Result<()> {
             "n1",
             "put d/a 0 256; until cmp -s d/a $(ls .snapshots/often-*/d/a | tail -n 1); do sleep 0.2; done",
         )?;
-        sh(lab, "n2", "csvctl events | grep 'undo-.* deleted early, because Volume1'").map(Some)
+        sh(lab, "n2", "csvctl events | grep 'often-.* deleted early, because Volume1'").map(Some)
     })?;
     sh(lab, "n2", "cmp d/a $(ls .snapshots/often-*/d/a | tail -n 1)")?;
-    sh(lab, "n1", "grep -q only .snapshots/undo-*/u/copy")?;
+    sh(lab, "n1", "grep -q only .snapshots/undo-*/u/copy; test -s .snapshots/undo-*/u/bulk")?;
     sh(lab, "n1", "test -d .snapshots/both; test -d .snapshots/large; rm filler").map(drop)
 }
 

@@ -204,20 +204,18 @@ for step in itertools.count():
     equal "$(find $V/ -name '.csv-task*')" ""
 }
 
-has_no_undo() { ! snapshots | grep undo-; }
-
 a_full_volume_can_be_left() {
     mkdir -p $B
     put $V/web.img 0 64
     add web $V/web.img
     csvctl vm snapshot web manual
     back_up web
-    # Only an undo snapshot that holds space is deleted early.
     put $V/web.img 0 64
     csvctl vm restore web manual
     fallocate -l $(($(df -BM --output=avail $V/ | tail -n 1 | tr -dc 0-9) - 12))M $V/filler
-    within 60 has_no_undo
+    refused 'before it is 95 % full' vm restore web --from $B
     equal "$(back_up web | jq '.base != null')" true
+    snapshots | grep undo-
     fails dd if=/dev/zero of=$V/rest bs=64k conv=fsync
     fails dd if=/dev/zero of=$V/last bs=4k conv=fsync
     csvctl volume evacuate Volume1 --to Volume2 2>&1 | grep 'snapshots of VMs (1): web@manual'
@@ -313,4 +311,65 @@ END
     csvctl node stop
     fails test -e /proc/$(cat $bin/pid)/fd/3
     umount $program
+}
+
+# The MiB that the VMs and snapshots of a volume take.
+taken() { csvctl api GET /v1/volumes/$1/space | jq '(.own_bytes + .shared_bytes + .snapshot_bytes) / 1048576 | floor'; }
+# Of the data, which the guests do not write.
+sums() { for name in "$@"; do qemu-img convert -U "$(disk $name)" $LAB/plain; tail -c +65537 $LAB/plain | md5sum; done; }
+
+# Two families with 32 MiB each: VMs from a raw template, and clones of a qcow2 image. Three guests run.
+two_families_are_deployed() {
+    cp $LAB/guest $V/base.img
+    put $V/base.img 1 511
+    put $LAB/guest 1 511
+    qemu-img convert -O qcow2 $LAB/guest $V/q0.qcow2
+    add base $V/base.img
+    add q0 $V/q0.qcow2
+    csvctl vm template base
+    csvctl vm deploy base web --count 3
+    for name in q1 q2; do csvctl vm clone q0 $name; done
+    put "$(disk web1)" 32 16
+    csvctl vm batch start web2 q1 q2
+    sums $FAMILIES >$LAB/sums
+}
+FAMILIES='base web1 web2 web3 q0 q1 q2'
+
+moves_and_restores_keep_blocks_shared() {
+    fallocate -l $(($(df -BM --output=avail $W/ | tail -n 1 | tr -dc 0-9) - 90))M $W/filler
+    refused 'before it is 95 % full' volume evacuate Volume1 --to Volume2
+    equal "$(ls $W)" filler
+    rm $W/filler
+    csvctl volume evacuate Volume1 --to Volume2
+    equal "$(ls $V) $(($(taken Volume2) < 72))" ' 1'
+    for name in $FAMILIES; do csvctl vm move-disk $name disk --to Volume1; done
+    equal "$(ls $W) $(($(taken Volume1) < 72))" ' 1'
+    csvctl vm batch stop web2 q1 q2
+    mkdir -p $B
+    for name in $FAMILIES; do back_up $name --standalone; done
+    csvctl vm remove web3 --disks
+    for name in web1 web3 q1; do csvctl vm restore $name --from $B; done
+    (($(taken Volume1) < 72))
+    sums $FAMILIES | cmp - $LAB/sums
+}
+
+has_no_copies() { [ "$(csvctl --json vm removed | jq length)" = 0 ]; }
+
+removed_vms_leave_nothing() {
+    put $V/short.img 0 32
+    add short $V/short.img
+    csvctl snapshot schedule set often --vm short --every 10s --keep 1 --replicate-to Volume2 --backup-to $B
+    csvctl snapshot schedule run often
+    within 30 csvctl vm remove short --disks
+    csvctl vm top --sort space | grep '^short (removed)'
+    within 90 has_no_copies
+    csvctl snapshot schedule remove often
+    csvctl vm rename web1 old
+    csvctl vm rename web2 web1
+    for name in base old web1 web3 q0 q1 q2; do
+        csvctl vm remove $name --disks
+        csvctl vm purge $name
+        [ $name != old ] || equal "$(listed web1 length)" 1
+    done
+    equal "$(find $V/ $W/ $B -mindepth 1 ! -name .snapshots ! -name .csv-receive -printf %f)" csvfs-backups.json
 }

@@ -31,7 +31,7 @@ a_fleet_is_replicated() {
     csvctl group set retired --priority low
     csvctl group set late --priority 1
     for name in db app retired; do csvctl vm start "$name"; done
-    csvctl snapshot schedule set dr --vms app,db,retired,template --every 10s --keep 2 --replicate-to site2:Replica
+    csvctl snapshot schedule set dr --vms app,db,retired,template --every 10s --keep 2 --keep-replicas 12 --replicate-to site2:Replica
 }
 
 is_planned() { [ "$(csvctl --json site plan | jq -r 'map("\(.vm):\(.action)") | join(" ")')" = "$1" ]; }

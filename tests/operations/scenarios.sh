@@ -155,14 +155,16 @@ replicate_run() {
 }
 replicate_done() { end_schedule replicated_unix_ms && equal "$(cat "$W/.snapshots/$(kept)"*/notes) $(ls $W/.csv-receive)" "data "; }
 
-has_no_undo() { ! ls $W/.snapshots | grep -q undo-; }
+has_spares() { (($(snapshots | grep -c "^$(kept)") == $1 + 1)); }
 prune_snapshots_prepare() {
-    for name in $(snapshots | grep undo-); do csvctl snapshot delete "$name"; done
-    echo data >$W/notes
-    csvctl snapshot delete notes || true
-    csvctl snapshot create notes $W/notes
+    new_schedule
     head -c 4M /dev/urandom >$W/notes
-    csvctl snapshot restore notes
+    csvctl snapshot schedule set "$(kept)" $W/notes --every 1d --keep 2
+    eventually schedule last_unix_ms
+    sleep 1
+    head -c 4M /dev/urandom >$W/notes
+    csvctl snapshot schedule run "$(kept)"
+    has_spares 1
 }
-prune_snapshots_run() { fallocate -l $(($(df -BM --output=avail $W/ | tail -n 1 | tr -dc 0-9) - 12))M $W/filler; eventually has_no_undo; }
-prune_snapshots_done() { eventually has_no_undo; rm $W/filler; sleep 3; eventually is_idle; test -e $W/.snapshots/notes; }
+prune_snapshots_run() { fallocate -l $(($(df -BM --output=avail $W/ | tail -n 1 | tr -dc 0-9) - 12))M $W/filler; eventually has_spares 0; }
+prune_snapshots_done() { eventually has_spares 0; rm $W/filler; sleep 3; end_schedule last_unix_ms && has_spares 0; }
