@@ -15,6 +15,8 @@ pub(super) fn is_protected(file: &Path) -> bool {
 
 pub(super) fn protect(file: &Path, is_on: bool) -> io::Result<()> {
     let changed = if is_on {
+        // The VMs that are made from it inherit the family, and so do their backups.
+        super::families::found(&[file.to_owned()])?;
         rustix::fs::setxattr(file, TEMPLATE_ATTRIBUTE, b"1", rustix::fs::XattrFlags::empty())
     } else {
         rustix::fs::removexattr(file, TEMPLATE_ATTRIBUTE)
