@@ -8,7 +8,7 @@ use crate::vm::batch::report;
 use anyhow::{Context as _, Result, ensure};
 use csv_api_client::model::{
     FailoverAction, FailoverStep, Site, SiteFailback, SiteFailover, SiteMap, SiteMapEdit, SiteReclaim,
-    SiteSettings, Vm,
+    SiteSettings, Vm, for_csvctl,
 };
 use csv_api_client::text::word;
 use std::collections::BTreeMap;
@@ -116,9 +116,13 @@ fn plan(api: &Api, volume: Option<&str>) -> Result<()> {
     api.show(&steps, || {
         let head =
             ["VM", "ACTION", "WRITES", "REPLICA AGE", "PRIORITY", "AFTER", "VOLUMES", "BRIDGES", "REPORTED"];
-        let refusals = steps
-            .iter()
-            .filter_map(|step| Some(format!("\n{} would be refused: {}", step.vm, step.refusal.as_ref()?)));
+        let refusals = steps.iter().filter_map(|step| {
+            Some(format!(
+                "\n{} would be refused: {}",
+                step.vm,
+                for_csvctl(step.refusal.as_ref()?, &step.remedies)
+            ))
+        });
         columns(head, steps.iter().cloned().map(row)) + &String::from_iter(refusals)
     })
 }

@@ -130,7 +130,7 @@ fn a_manifest_cannot_name_other_files() {
 fn a_known_target_without_its_marker_is_not_written() {
     let dir = tempfile::tempdir().unwrap();
     let error = target::open(dir.path(), false, (Uuid::nil(), "web".into())).unwrap_err();
-    assert!(error.to_string().contains("--initialize") && dir.path().read_dir().unwrap().count() == 0);
+    assert!(error.to_string().contains("set `initialize`") && dir.path().read_dir().unwrap().count() == 0);
 }
 
 #[test]

@@ -154,7 +154,10 @@ impl Evacuate {
             }
             // The move was undone when its driver was lost.
             Err(_) if was_begun => return Ok(Flow::Goto("choose")),
-            Err(problem) => task.note([format!("{}, {disk}: {}. {}", self.vm, problem.detail, problem.next)]),
+            Err(problem) => {
+                task.note([format!("{}, {disk}: {}. {}", self.vm, problem.detail, problem.next)]);
+                task.offer(&problem.remedies);
+            }
         }
         self.visited.push(disk);
         Ok(Flow::Goto("choose"))
