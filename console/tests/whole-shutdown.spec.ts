@@ -1,6 +1,6 @@
 // A shutdown of the cluster, watched through its address. The name makes this file run last.
 import { expect } from "@playwright/test";
-import type { Cluster, Group } from "../src/api/types";
+import type { Cluster, Group, Resource, Vm } from "../src/api/types";
 import { fact, orders, test } from "./browser";
 import { confirm, press } from "./forms";
 import { csvctl, lab, sh } from "./lab";
@@ -16,8 +16,12 @@ const mounts = async (): Promise<string> =>
   );
 
 test("a shutdown shows each stage, and is done when the nodes have stopped", async ({ page }) => {
-  const address = new URL((await serve()).url).hostname;
+  await serve();
+  const { address } = (await api<Resource>("GET", "/v1/resources/console-address")).properties;
   const { name } = await api<Cluster>("GET", "/v1/cluster");
+  // A guest without an operating system would delay the shutdown by two minutes.
+  for (const vm of await api<Vm[]>("GET", "/v1/vms"))
+    if (vm.state !== "stopped") await csvctl("vm", "stop", vm.name, "--kill");
   // Both the service and the open file last until the test ends them. The service outranks the console's group.
   await sh("n1", `printf '%s\\n' 'trap "" TERM' 'while [ -e ${GATE} ]; do sleep 0.2; done' >${GATE}`);
   await api("PUT", "/v1/groups/slow", { priority: 3000, preferred: ["n1"] });
@@ -46,7 +50,7 @@ test("a shutdown shows each stage, and is done when the nodes have stopped", asy
   await expect(orders(page)).toContainText(`Shut down ${name}: done`);
   expect(await mounts()).toBe("");
   await expect(orders(page)).toContainText("The hosts can be powered off");
-  await expect.poll(() => sh(holder, "ip address")).not.toContain(`${address}/`);
+  await expect.poll(() => sh(holder, "ip address")).not.toContain(address);
 
   for (const node of NODES) await lab("crash", node);
   for (const node of NODES) await lab("restart", node, "--wait-s", "0");

@@ -69,7 +69,7 @@ export function PurgeAction(props: PurgeProps): ReactNode {
 
 function Purge({ name, id, onPurged, ...opened }: Opened & PurgeProps): ReactNode {
   const [force, setForce] = useState(false);
-  const body: Schemas["VmPurge"] = { force: force || undefined };
+  const body: Schemas["VmPurge"] = { force };
   return (
     <Dialog
       {...opened}

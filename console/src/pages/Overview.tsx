@@ -24,7 +24,6 @@ const SECTION_OF: Partial<Record<AlertKind, string>> = {
   "vm-paused": "vms",
   "vm-frozen": "vms",
   "vm-hung": "vms",
-  "vm-hung": "vms",
   "node-down": "nodes",
   "group-failed": "groups",
   "vm-restarted": "vms",

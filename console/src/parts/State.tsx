@@ -16,7 +16,7 @@ const WORDS = {
     "unknown",
     "cancelled",
   ],
-  danger: ["error", "down", "failed", "hung", "hung", "quarantined", "unavailable", "damaged"],
+  danger: ["error", "down", "failed", "hung", "quarantined", "unavailable", "damaged"],
   info: ["starting", "stopping", "moving", "pending", "releasing", "draining", "joining"],
 };
 const STATUSES = Object.keys(WORDS) as (keyof typeof WORDS)[];
