@@ -360,9 +360,10 @@ impl Work<'_> {
             Outcome::Unknown => return Ok(()),
         };
         // The configuration may name a file there that a start has yet to create.
-        let is_named = |directory: &Path| {
-            self.vm.properties.values().any(|value| value.contains(&*directory.to_string_lossy()))
-        };
+        let mut present = self.vm.properties.clone();
+        csv_vm::vm_copy::without_history(&mut present);
+        let is_named =
+            |directory: &Path| present.values().any(|value| value.contains(&*directory.to_string_lossy()));
         let is_needed =
             is_named(&left) || outcome == Outcome::Committed && is_named(&plan.configured.with_file_name(""));
         Ok(if is_needed { Ok(()) } else { super::templates::remove_directory(&left) }?)
