@@ -84,10 +84,11 @@ def evacuation(args: argparse.Namespace) -> Iterator[Result]:
         sh(f"cp {lab.dir}/guest idle.img; sync idle.img")
         sh("csvctl vm add idle --disk $PWD/idle.img --memory 16 --set accelerator=tcg")
         sh(f"csvctl vm template idle; csvctl vm deploy idle vm --count {EVACUATED}")
-        write = f"dd if=/dev/urandom of=vm$n/vm$n.img bs=256K count=1 seek=$((n % {TEMPLATE_MIB * 4 - 1} + 1))"
+        place = f"$((n % {TEMPLATE_MIB * 4 - 1} + 1))"
+        write = f"dd if=/dev/urandom of=vm$n/vm$n.img bs=256K count=1 seek={place}"
         sh(f"for n in $(seq {EVACUATED}); do {write} conv=notrunc,fsync status=none; done")
         sh("csvctl vm batch start " + " ".join(f"vm{number + 1}" for number in range(EVACUATED_RUNNING)))
-        checksums = "md5sum */vm*.img"
+        checksums = "md5sum vm*0/vm*.img"
         before, source, begun = sh(checksums), used_mib(lab, VOLUME_NAME) - empty[0], time.monotonic()
         sh(f"csvctl volume evacuate {VOLUME_NAME} --to Target")
         yield Result(f"evacuate {EVACUATED} VMs (s)", [time.monotonic() - begun])
