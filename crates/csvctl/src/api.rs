@@ -132,7 +132,9 @@ impl Api {
         if self.json {
             return output::json(value);
         }
-        println!("{}", text().trim_end());
+        // In one write, so that a command that has succeeded does not fail in a pipe to `head`.
+        let lines = format!("{}\n", text().trim_end());
+        print!("{lines}");
         Ok(())
     }
 
