@@ -19,8 +19,9 @@ fn leader() -> Arc<Leader> {
     bed.db
         .properties
         .extend([(keys("h")[0].clone(), json!(definition).to_string()), (IN_USE_KEY.into(), "true".into())]);
-    ["web", "other"].into_iter().for_each(|name| bed.machine(name, 1));
-    bed.db.groups.values_mut().for_each(|group| (group.owner, group.want_online) = (None, false));
+    ["web", "other"].into_iter().for_each(|name| bed.group(name, &[(name, crate::names::MACHINE, "")]));
+    // In the middle of an interval.
+    bed.now = bed.now.next_multiple_of(3_600_000) + 1_800_000;
     for (snapshot, name) in leader.snapshots.lock().iter_mut().zip(["web", "web", "web", "other"]) {
         let (id, label) = (Some(bed.db.vm_id(&bed.db.resources[name])), &mut snapshot.label);
         label.vm = Some(VmLabel { name: name.into(), id, cluster: Some(bed.db.id), ..VmLabel::default() });
