@@ -1,10 +1,14 @@
-//! Templates, and the history of VMs. The shell functions are in `backups/fleet.sh`.
+//! Templates, a fleet's life, and the history of VMs. The shell functions are in `backups/fleet.sh`.
 
 use super::backups::{sh, up};
 use anyhow::{Context as _, Result};
 use csv_tests::lab_setup::Setup;
 use csv_tests::membership::{kill_csvd, start_csvd, wait_state};
 use csv_tests::vm_disks::{SECOND_LUN, add_second_volume};
+use std::time::Duration;
+
+const SEEDS: u64 = 2;
+const STEPS: &str = "60";
 
 #[test]
 fn templates_are_protected_and_deployed() -> Result<()> {
@@ -20,6 +24,21 @@ fn templates_are_protected_and_deployed() -> Result<()> {
 }
 
 #[test]
+#[ignore = "takes five minutes: make test-backups"]
+fn a_fleet_keeps_its_addresses_and_its_space_through_its_life() -> Result<()> {
+    let lab = up(Setup::new("life", &[&["--nodes", "1", "--size", "1G"], &SECOND_LUN[..]].concat()))?;
+    add_second_volume(&lab)?;
+    let first = std::env::var("CSV_SEED").map_or(Ok(1), |seed| seed.parse::<u64>())?;
+    for seed in (first..first + SEEDS).map(|seed| seed.to_string()) {
+        let backups = lab.dir().join(format!("backups{seed}")).display().to_string();
+        let program = concat!(env!("CARGO_MANIFEST_DIR"), "/fleet_life.py");
+        lab.exec("n1", &["python3", "-B", program, &backups, &seed, STEPS], Duration::from_secs(1800))?
+            .ok(&format!("seed {seed}"))?;
+    }
+    lab.finish()
+}
+
+#[test]
 #[ignore = "takes three minutes: make test-backups"]
 fn the_history_names_the_loaded_vm_and_the_time() -> Result<()> {
     let lab = up(Setup::new("history", &["--size", "1G", "--all-paths"])
@@ -27,7 +46,7 @@ fn the_history_names_the_loaded_vm_and_the_time() -> Result<()> {
         .set("balance=off", "the test moves the guest"))?;
     sh(&lab, "n1", "ten_vms_run")?;
     let minute = sh(&lab, "n1", "one_vm_is_loaded")?;
-    std::thread::sleep(std::time::Duration::from_secs(60));
+    std::thread::sleep(Duration::from_secs(60));
     sh(&lab, "n1", &format!("things_happen_to_it {}", minute.trim()))?;
     for node in lab.nodes() {
         kill_csvd(&lab, node)?;
