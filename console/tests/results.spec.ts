@@ -351,7 +351,8 @@ test.describe("a VM", () => {
     await press(page, "Restore erp@early");
     await expect(dialog(page)).toContainText("books");
     await confirm(page, "Restore");
-    await expect.poll(disks).toBe("firstother");
+    await expect(orders(page)).toContainText("Restore erp@early: done");
+    expect(await disks()).toBe("firstother");
 
     await write("erp.img", "later");
     await tab(page, "Backups").click();
