@@ -116,7 +116,8 @@ def main() -> None:
         mock.patch.object(user_data.UserDataProcessor, "_do_include"),
         mock.patch("cloudinit.subp.subp", return_value=("", "")),
         mock.patch("cloudinit.util.write_file", lambda _, text, *more, **named: util.encode_text(text)),
-        mock.patch("cloudinit.net.network_state.get_interfaces_by_mac", return_value={}),
+        mock.patch("cloudinit.net.network_state.get_interfaces_by_mac", return_value={"52:54:00:00:00:01": "eth0"}),
+        mock.patch("cloudinit.net.network_state.find_interface_name_from_mac", return_value=None),
     ):
         source = mock.Mock(get_instance_id=lambda: "i")
         paths = helpers.Paths({"cloud_dir": work, "run_dir": work}, source)

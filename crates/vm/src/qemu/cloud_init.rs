@@ -11,6 +11,7 @@ mod differential;
 mod fault;
 mod jinja;
 mod keys;
+mod mime;
 pub(super) mod network;
 #[cfg(test)]
 mod samples;

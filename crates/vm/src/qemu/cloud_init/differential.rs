@@ -85,8 +85,7 @@ fn disagreements(cases: &[(&str, String)], is_excused: impl Fn(&str, &str, Optio
 fn cloud_init_drops_the_samples_that_are_refused() {
     let cases = Vec::from_iter(samples::all().into_iter().map(|(name, value, _)| (name, value)));
     // cloud-init installs these lines, which sshd then ignores.
-    let is_for_sshd =
-        |_: &str, _: &str, refused: Option<&str>| refused.is_some_and(|text| text.starts_with(SSH_KEYS));
+    let is_for_sshd = |name: &str, _: &str, refused: Option<&str>| name == SSH_KEYS && refused.is_some();
     let found = disagreements(&cases, is_for_sshd);
     assert!(found.is_empty(), "{found}");
 }
@@ -106,6 +105,11 @@ fn cloud_init_agrees_on_typing_mistakes() {
         }
         // cloud-init passes these on unchecked, to the network tools and to sshd.
         (NETWORK_CONFIG | SSH_KEYS, Some(_)) => true,
+        // cloud-init skips what is damaged or absent without a warning, and passes any bytes to a part handler.
+        (USER_DATA, Some(refusal)) => {
+            ["base64 is damaged", "needs the key content"].iter().any(|part| refusal.contains(part))
+                || refusal.contains("accented") && value.contains("part-handler")
+        }
         _ => false,
     };
     let found = disagreements(&cases, is_excused);

@@ -97,7 +97,7 @@ fn subnet_address(subnet: &Node) -> Option<&Node> {
 
 /// An item of `addresses` in version 2. netplan also takes a mapping from the address to its options.
 fn listed_address(item: &Node) -> Option<IpAddr> {
-    address(item.text().or_else(|| Some(item.map()?.keys().next()?))?)
+    address(item.text().or_else(|| Some(item.map()?.iter().find(|(_, options)| options.map().is_some())?.0))?)
 }
 
 fn is_static(subnet: &Node) -> bool {
@@ -215,6 +215,12 @@ fn check_version_1(settings: &Node) -> Result<(), Fault> {
 
 fn check_device(device: &Node) -> Result<(), Fault> {
     require(device.map().is_some(), device, "a device takes a mapping of settings; check the indentation")?;
+    for key in ["addresses", "routes", "match", "nameservers"] {
+        let value = device.map().and_then(|settings| settings.get(key));
+        value.map_or(Ok(()), |of| {
+            require(!of.is_null(), of, format!("{key} has no value; check the indentation"))
+        })?;
+    }
     for item in list(device, "addresses")? {
         require(listed_address(item).is_some(), item, "addresses has an invalid IP address or prefix")?;
     }
@@ -224,6 +230,9 @@ fn check_device(device: &Node) -> Result<(), Fault> {
             .map_or(Ok(()), |of| require(of.map().is_some(), of, format!("{key} takes a mapping")))?;
     }
     device.get("nameservers").map_or(Ok(()), |servers| check_addresses(servers, &["addresses"]))?;
+    for (key, value) in device.get("nameservers").and_then(Node::map).into_iter().flatten() {
+        require(key == "addresses" || key == "search", value, "nameservers takes only addresses and search")?;
+    }
     list(device, "routes")?.try_for_each(|route| check_route(route, "to", "via"))?;
     check_mac(device.get("macaddress"))?;
     check_mac(device.get("match").and_then(|of| of.get("macaddress")))?;

@@ -27,7 +27,7 @@ fn mime(parts: &[&str]) -> String {
     format!("Content-Type: multipart/mixed; boundary=\"b\"\nMIME-Version: 1.0\n\n{parts}--b--\n")
 }
 
-const CONFIGS: [(&str, Option<&str>); 33] = [
+const CONFIGS: [(&str, Option<&str>); 34] = [
     ("", None),
     ("a: 1\na: 2\nruncmd: [\n ls\n]\nb: &x !!binary YQ==\nc: *x\n1: d", None),
     // YAML 1.2 forbids these two.
@@ -60,6 +60,7 @@ const CONFIGS: [(&str, Option<&str>); 33] = [
     ("a: b\nc: \x1bSECRET", Some("line 3: it has a control character")),
     ("a: \"SECRET", Some("not valid YAML")),
     ("a: b\n  SECRET: d", Some("line 3: it is not valid YAML")),
+    ("a:\u{a0}SECRET\nb: c", Some("line 2: a no-break space")),
     ("- SECRET", Some("KEY: VALUE")),
     ("SECRET", Some("KEY: VALUE")),
 ];
@@ -98,13 +99,13 @@ const USER_DATAS: [(&str, Option<&str>); 25] = [
     ("Content-Type: text/cloud-config\n\na: SECRET", Some("MIME-Version")),
 ];
 
-const NETWORKS: [(&str, Option<&str>); 27] = [
+const NETWORKS: [(&str, Option<&str>); 28] = [
     ("network: {config: disabled}", None),
     ("\n  version: 2\n# a comment\n  ethernets:\n    eth0: {dhcp4: true}", None),
     ("  version: 2\nethernets: {eth0: {addresses: [10.0.0.5/24, 'fd00::5/64'], gateway4: 10.0.0.1}}", None),
     (
         "network:\n  version: 2\n  renderer: networkd\n  ethernets:\n    a:\n      match: {macaddress: '52:54:00:12:34:56'}\n      \
-         addresses:\n      - 10.0.0.5/24\n      routes:\n      - {to: default, via: 10.0.0.1, metric: 5}\n      nameservers: {addresses: [10.0.0.2]}",
+         addresses:\n      - 10.0.0.5/24\n      routes:\n      - {to: 0.0.0.0/0, via: 10.0.0.1, metric: 5}\n      nameservers: {addresses: [10.0.0.2]}",
         None,
     ),
     ("version: 2\ntunnels: {t: {mode: gre, addresses: [{10.0.0.5/24: {label: a}}]}}", None),
@@ -118,6 +119,7 @@ const NETWORKS: [(&str, Option<&str>); 27] = [
     ("ethernets: {SECRET: {dhcp4: true}}", Some("version: 2")),
     ("#cloud-config\npackages: [SECRET]", Some("version: 2")),
     ("\nversion: '2'\nethernets: {}", Some("line 2: version takes")),
+    ("version: 2\nethernets: {a: {nameservers: {SECRET: [10.0.0.2]}}}", Some("only addresses and search")),
     ("version: 3", Some("version takes")),
     ("version: 2\nethernets:\tSECRET", Some("a tab")),
     ("version: 2\nSECRET: {dhcp4: true}", Some("no such key")),
@@ -161,11 +163,13 @@ fn containers() -> Vec<(String, Option<&'static str>)> {
             format!("From nobody Sat Jan  9 04:00:00 2027\n{}", mime(&[config, "text/plain\n\n#!/bin/sh"])),
             None,
         ),
-        (mime(&[&packed("#cloud-config\na: é"), "text/x-shellscript-per-boot\n\n#!/bin/sh"]), None),
+        (mime(&[&packed("#cloud-config\na: b"), "text/x-shellscript-per-boot\n\n#!/bin/sh"]), None),
         (mime(&["text/part-handler\n\n#part-handler", "text/own\n\na"]), None),
         (compressed("#cloud-config\na:\tSECRET"), Some("line 2: a tab")),
         (compressed("#cloud-config\na: SECRET")[..24].to_owned(), Some("damaged")),
         (mime(&[config, "text/cloud-config\n\na: !SECRET b"]), Some("part 2: line 1:")),
+        (mime(&["text/x-shellscript\n#!/bin/sh\nmount \\\n--bind a b"]).replace("--b--\n", ""), None),
+        (mime(&[&packed("#cloud-config\na: SECRET é")]), Some("without gzip")),
         (mime(&[&packed("a: SECRET")]), Some("part 1: it must start")),
         (mime(&["text/SECRET\n\na"]), Some("type is unknown")),
         (mime(&["text/cloud-config\n\na: SECRET é"]), Some("base64")),
@@ -233,6 +237,12 @@ fn user_data_for_other_programs_is_accepted() {
     }
     let message = mime(&["text/x-shellscript\n\n#ps1"]).replace("MIME-Version: 1.0\n", "");
     check_edit(&Properties::new(), &properties(&[(USER_DATA, &message), ("os", "windows")])).unwrap();
+}
+
+#[test]
+fn a_route_that_needs_netplan_or_a_recent_cloud_init_is_accepted() {
+    let config = "version: 2\nethernets: {a: {dhcp4: true, routes: [{to: default, via: 10.0.0.1}]}}";
+    assert_eq!(refusal(NETWORK_CONFIG, config), None);
 }
 
 #[test]

@@ -1,16 +1,13 @@
 //! The formats of user data that cloud-init, Cloudbase-Init, Talos and Ignition read from a seed.
 
 use super::yaml::{self, Node};
-use super::{Fault, jinja};
+use super::{Fault, jinja, mime};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use mailparse::ParsedMail;
 use serde_json::Value;
 use std::io::Read;
 
 /// After decompression.
 pub(super) const BYTES_MAX: usize = 512 << 10;
-/// Of a MIME message.
-const CONTAINERS_MAX: usize = 32;
 /// cloud-init searches that far for `MIME-Version:`.
 const MIME_HEADER_BYTES: usize = 4096;
 /// How gzip starts in base64.
@@ -26,6 +23,17 @@ const HEADERS: [(&str, &str); 8] = [
     ("#include", "text/x-include-url"),
     ("#!", "text/x-shellscript"),
     (JINJA, "text/jinja2"),
+];
+/// The types of compressed parts, after `application/`.
+const GZIP_TYPES: [&str; 8] = [
+    "gzip",
+    "gzip-compressed",
+    "gzipped",
+    "x-compress",
+    "x-compressed",
+    "x-gunzip",
+    "x-gzip",
+    "x-gzip-compressed",
 ];
 const NO_HEADER: &str = "it must start with #cloud-config, #! or another header that the guest knows";
 
@@ -188,12 +196,13 @@ impl Parts {
         new.try_for_each(|(entry, number)| self.check_entry(entry).map_err(|fault| fault.in_part(number)))
     }
 
-    fn check_mime_part(&mut self, part: &ParsedMail<'_>) -> Result<(), Fault> {
-        let mut kind = part.ctype.mimetype.as_str();
-        check_unencoded(&String::from_utf8_lossy(part.raw_bytes))?;
-        let mut body = part.get_body_raw().map_err(|_| Fault::new("its base64 is damaged"))?;
-        if kind.starts_with("application/") && ["zip", "compress"].iter().any(|word| kind.contains(word)) {
+    fn check_mime_part(&mut self, part: mime::Part) -> Result<(), Fault> {
+        let mut kind = part.kind.as_str();
+        check_unencoded(&part.encoded)?;
+        let mut body = part.body.ok_or_else(|| Fault::new("its base64 is damaged"))?;
+        if kind.strip_prefix("application/").is_some_and(|name| GZIP_TYPES.contains(&name)) {
             (body, kind) = (inflate(&body)?, "text/plain");
+            check_unencoded(&String::from_utf8_lossy(&body))?;
             self.inflated += body.len();
             if self.inflated > BYTES_MAX {
                 return Err(Fault::new(format!("the compressed parts have more than {BYTES_MAX} bytes")));
@@ -207,25 +216,8 @@ impl Parts {
     }
 
     fn check_mime(&mut self, text: &str) -> Result<(), Fault> {
-        if text.to_ascii_lowercase().matches("multipart/").count() > CONTAINERS_MAX {
-            return Err(Fault::new(format!("it nests more than {CONTAINERS_MAX} MIME messages")));
-        }
-        // The line with which a mailbox separates its messages.
-        let text =
-            text.strip_prefix("From ").and_then(|rest| rest.split_once('\n')).map_or(text, |(_, rest)| rest);
-        let message =
-            mailparse::parse_mail(text.as_bytes()).map_err(|_| Fault::new("its MIME headers are invalid"))?;
-        for (part, number) in message.parts().filter(|part| part.subparts.is_empty()).zip(1..) {
-            if part.ctype.mimetype.starts_with("multipart/") {
-                return Err(Fault::new("no line matches its MIME boundary, so it has no parts"));
-            }
-            // Python takes the first line that is no header for the start of the body.
-            if part.headers.iter().any(|header| !is_header(&format!("{}:", header.get_key()))) {
-                return Err(Fault::new("an empty line must follow its MIME headers").in_part(number));
-            }
-            self.check_mime_part(part).map_err(|fault| fault.in_part(number))?;
-        }
-        Ok(())
+        let mut parts = mime::parts(text)?.into_iter().zip(1..);
+        parts.try_for_each(|(part, number)| self.check_mime_part(part).map_err(|fault| fault.in_part(number)))
     }
 }
 
@@ -233,14 +225,10 @@ impl Parts {
 fn check_unencoded(text: &str) -> Result<(), Fault> {
     if text.contains(|c| ('\u{80}'..='\u{ff}').contains(&c)) {
         return Err(Fault::new(
-            "it has accented characters, which MIME must encode in base64; create it with `cloud-init devel make-mime`",
+            "it has accented characters, which a MIME part can have only in base64 and without gzip; create it with `cloud-init devel make-mime`",
         ));
     }
     Ok(())
-}
-
-fn is_header(line: &str) -> bool {
-    line.split_once(':').is_some_and(|(name, _)| name.bytes().all(|byte| byte.is_ascii_graphic()))
 }
 
 pub(super) fn check(typed: &str, is_windows: bool) -> Result<(), Fault> {
@@ -250,7 +238,7 @@ pub(super) fn check(typed: &str, is_windows: bool) -> Result<(), Fault> {
         String::from_utf8_lossy(&text.as_bytes()[..text.len().min(MIME_HEADER_BYTES)]).to_ascii_lowercase();
     let (has_version, is_multipart) =
         (start.contains("mime-version:"), start.starts_with("content-type: multipart"));
-    let has_headers = text.starts_with("From ") || text.lines().next().is_some_and(is_header);
+    let has_headers = text.lines().next().is_some_and(mime::is_header);
     // Cloudbase-Init needs no version.
     if has_version && has_headers || is_multipart && is_windows {
         return Parts::default().check_mime(text);

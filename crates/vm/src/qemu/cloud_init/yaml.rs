@@ -262,6 +262,9 @@ fn syntax_fault(error: &libyaml_safer::Error, source: &str) -> Fault {
         let line = source.lines().position(|line| line.contains(|c: char| c.is_control() && c != '\r'));
         return Fault::at(line.unwrap_or_default() + 1, "it has a control character; remove it");
     };
+    if let Some(at) = source.lines().take(line).position(|text| text.contains(":\u{a0}")) {
+        return Fault::at(at + 1, "a no-break space follows a colon; replace it with a space");
+    }
     let has_tab = |line: &usize| source.lines().nth(line - 1).is_some_and(|text| text.contains(TAB));
     match error.context_mark().map(line_of).into_iter().chain([line]).find(has_tab) {
         Some(line) => Fault::at(line, TAB_FAULT),
