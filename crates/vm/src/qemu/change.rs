@@ -180,7 +180,9 @@ pub fn with_data_disk(before: &Properties, path: std::path::PathBuf) -> Result<P
         .map_or(DiskBus::Virtio, |disk| disk.bus.into());
     let numbers = before.keys().filter_map(|name| name.strip_prefix("disk")?.parse::<u64>().ok());
     let disk = format!("disk{}", numbers.max().unwrap_or(0).saturating_add(1));
-    changed(before, &Change::AddDisk { disk, path, bus })
+    let mut after = changed(before, &Change::AddDisk { disk, path, bus })?;
+    after.extend(super::preserved_by_edit("", before, &after).remove_entry(super::addresses::ADDRESSES));
+    Ok(after)
 }
 
 /// The properties after the file of `disk`, or the UEFI variables, have moved to `target`.

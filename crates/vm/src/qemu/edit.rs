@@ -111,6 +111,8 @@ mod tests {
         assert_eq!(slots(&second, ["nic", "disk1", "disk2", "seed"]), [3, 4, 5, 6]);
         let third = edit(&edit(&second, &[("nic1", "user")]), &[("disk3", "/d")]);
         assert_eq!(slots(&third, ["disk2", "disk3", "nic1", "seed"]), [5, 6, 7, 8]);
+        let deployed = super::super::with_data_disk(&second, "/d".into()).unwrap();
+        assert_eq!(slots(&deployed, ["nic", "disk2", "disk3", "seed"]), [3, 5, 6, 7]);
         // Only this kind of disk can be added to a running guest.
         let plugged = edit(&first, &[("disk1", "/b,bus=scsi")]);
         assert_eq!(slots(&plugged, ["disk", "nic", "seed", "scsi"]), [2, 3, 4, 5]);
