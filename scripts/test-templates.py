@@ -5,6 +5,7 @@ Runs as root in labs of its own, which have no route to the outside. Needs 6 GiB
 """
 
 import argparse
+import gzip
 import subprocess
 import sys
 import tempfile
@@ -18,7 +19,10 @@ BUILDER = Path(__file__).resolve().with_name("debian-image.sh")
 PACKAGES = ["cloud-init", "openssh-server", "ifupdown", "isc-dhcp-client", "sudo"]
 BOOT_MAX_S = 900
 USER_DATA = "\ufeff#cloud-config\r\nwrite_files:\r\n- {path: /etc/greeting, content: 'hello $USER'}\r\n"
+DISK_DATA = "fs_setup:\n- {device: /dev/vdb, filesystem: ext4}\nmounts:\n- [/dev/vdb, /srv]\n"
 REPORT = "cloud-init status --wait >/dev/null; hostname; cut -d' ' -f2 /etc/ssh/ssh_host_ed25519_key.pub; cat /etc/greeting"
+# Debian has a group of this name, as Ubuntu has one named admin.
+USER = "operator"
 BEGUN = time.monotonic()
 
 
@@ -34,8 +38,8 @@ class Site:
     def add_bridge(self) -> None:
         self.lab.sh("ip link add br0 up type bridge; ip address add 10.77.0.1/24 dev br0")
 
-    def host_key(self, vm: str, address: str) -> str:
-        """Log in with the deployed key, and check the guest's name and user data."""
+    def run(self, user: str, address: str, script: str) -> str:
+        """Log in with the deployed key as soon as the guest permits it."""
         options = [
             "StrictHostKeyChecking=no",
             "UserKnownHostsFile=/dev/null",
@@ -43,17 +47,38 @@ class Site:
             "ConnectTimeout=60",
         ]
         ssh = ["ssh", "-F", "none", "-i", f"{self.work}/key", *(f"-o{each}" for each in options)]
-        command = [*self.lab.enter(DATA_SERVER), *ssh, f"ops@{address}", REPORT]
+        command = [*self.lab.enter(DATA_SERVER), *ssh, f"{user}@{address}", script]
         deadline = time.monotonic() + BOOT_MAX_S
         while (ran := subprocess.run(command, capture_output=True, text=True, timeout=BOOT_MAX_S)).returncode:
             if time.monotonic() > deadline:
-                raise Failure(f"{vm} does not answer at {address}: {ran.stderr}")
+                raise Failure(f"{user} cannot log in at {address}: {ran.stdout}{ran.stderr}")
             time.sleep(3)
-        name, key, greeting = ran.stdout.splitlines()
+        return ran.stdout
+
+    def host_key(self, vm: str, user: str, address: str) -> str:
+        """Also checks the guest's name and user data."""
+        name, key, greeting = self.run(user, address, REPORT).splitlines()
         if (name, greeting) != (vm, "hello $USER"):
             raise Failure(f"{vm} has the host name {name} and the file `{greeting}`")
-        log(f"{vm} answers at {address} with the host key {key}")
+        log(f"{vm} accepts {user} at {address} with the host key {key}")
         return key
+
+
+def deploy_with_disk(site: Site) -> str:
+    """Deploy a VM for root with compressed user data, which formats a disk that is added afterwards. Return its host key."""
+    lab, work = site.lab, site.work
+    (work / "user-data.gz").write_bytes(gzip.compress((USER_DATA + DISK_DATA).encode()))
+    options = ["--user=root", "--address=10.77.0.21/24", f"--user-data={work}/user-data.gz"]
+    lab.ctl("vm", "deploy", "debian", "db", *options)
+    lab.ctl("vm", "add-disk", "db", f"{VOLUME}/db/data.img", "--size=64M", "--bus=virtio")
+    lab.ctl("vm", "start", "db")
+    key = site.host_key("db", "root", "10.77.0.21")
+    mounted = site.run("root", "10.77.0.21", "lsblk --noheadings --raw --output=SIZE,FSTYPE,MOUNTPOINT /dev/vdb")
+    if mounted != "64M ext4 /srv\n":
+        raise Failure(f"/dev/vdb of db is not the formatted data disk, but `{mounted}`")
+    log("db has formatted and mounted its added disk as /dev/vdb")
+    lab.ctl("vm", "stop", "db")
+    return key
 
 
 def deploy(site: Site, image: Path) -> dict[str, str]:
@@ -71,12 +96,13 @@ def deploy(site: Site, image: Path) -> dict[str, str]:
     }
     options = [f"--set={name}={value}" for name, value in settings.items()]
     lab.ctl("vm", "add", "debian", f"--disk={VOLUME}/debian.img", "--memory=512", "--start", *options)
-    keys = {"debian": site.host_key("debian", "10.77.0.2")}
+    keys = {"debian": site.host_key("debian", "ops", "10.77.0.2")}
     lab.ctl("vm", "stop", "debian")
     lab.ctl("vm", "template", "debian")
-    files = [f"--ssh-key={work}/key.pub", f"--user-data={work}/user-data"]
-    lab.ctl("vm", "deploy", "debian", "web", "--count=3", "--address=10.77.0.11/24", "--start", *files)
-    keys |= {f"web{number}": site.host_key(f"web{number}", f"10.77.0.1{number}") for number in (1, 2, 3)}
+    keys["db"] = deploy_with_disk(site)
+    options = [f"--user={USER}", f"--ssh-key={work}/key.pub", f"--user-data={work}/user-data"]
+    lab.ctl("vm", "deploy", "debian", "web", "--count=2", "--address=10.77.0.11/24", "--start", *options)
+    keys |= {f"web{number}": site.host_key(f"web{number}", USER, f"10.77.0.1{number}") for number in (1, 2)}
     if len(set(keys.values())) != len(keys):
         raise Failure(f"VMs share a host key: {keys}")
     return keys
@@ -95,7 +121,7 @@ def test(programs: Path, work: Path, image: Path) -> None:
         (site := Site(lab, work)).add_bridge()
         lab.ctl("vm", "restore", "web2", "--from", str(backups))
         lab.ctl("vm", "start", "web2")
-        if site.host_key("web2", "10.77.0.12") != keys["web2"]:
+        if site.host_key("web2", USER, "10.77.0.12") != keys["web2"]:
             raise Failure("the restore has changed the host key of web2")
 
 
