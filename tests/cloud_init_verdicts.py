@@ -18,7 +18,13 @@ from unittest import mock
 
 from cloudinit import distros, handlers, helpers, net, ssh_util, user_data, util
 from cloudinit.config import cc_users_groups
-from cloudinit.handlers import boot_hook, cloud_config, jinja_template, shell_script, shell_script_by_frequency
+from cloudinit.handlers import (
+    boot_hook,
+    cloud_config,
+    jinja_template,
+    shell_script,
+    shell_script_by_frequency,
+)
 from cloudinit.net import network_state
 from cloudinit.sources import DataSourceNoCloud, normalize_pubkey_data
 

@@ -155,7 +155,7 @@ replicate_run() {
 }
 replicate_done() { end_schedule replicated_unix_ms && equal "$(cat "$W/.snapshots/$(kept)"*/notes) $(ls $W/.csv-receive)" "data "; }
 
-has_spares() { (($(snapshots | grep -c "^$(kept)") == $1 + 1)); }
+has_spares() { [ "$(snapshots | grep -c "^$(kept)")" = $(($1 + 1)) ]; }
 prune_snapshots_prepare() {
     new_schedule
     head -c 4M /dev/urandom >$W/notes
