@@ -528,7 +528,7 @@ VMS = [
         "POST /v1/vms/{name}/deployments",
         "/v1/vms/c/deployments",
         {"vms": ["e"], "count": 2, "address": "10.0.0.5/24"},
-        REFUSED,
+        NOTHING,
         {"ssh_keys": "not a key"},
     ),
     Row("DELETE /v1/vms/{name}", "/v1/vms/c?disks=true", bad="/v1/vms/c?disks=perhaps"),

@@ -123,6 +123,9 @@ pub(crate) fn deploy(call: &Call, order: Deployment) -> Result<Change> {
             && group.is_none_or(|group| group.owner.or(group.last_owner).is_none())
     };
     let unused = Vec::from_iter(names.iter().filter(is_unused).cloned());
+    if new.is_empty() && (unused.is_empty() || grown.is_none() && order.start != Some(true)) {
+        return Ok(false.into());
+    }
     let missing = Vec::from_iter(new.iter().map(|vm| vm.name.clone()));
     let vms = new.into_iter().map(|vm| (vm.name.clone(), vm)).collect();
     let plan = Plan { template: template.name.clone(), parent, vms, disks_mib: order.disks_mib };

@@ -142,6 +142,10 @@ pub(super) fn deploy(api: &Api, args: DeployArgs) -> Result<()> {
         start: Some(args.start),
     };
     let change = api.attempt("POST", &path("vms", &args.template, "/deployments"), &order)?;
+    if change.task.is_none() {
+        return api
+            .show(&serde_json::json!([]), || "they are already deployed; nothing was changed".to_owned());
+    }
     let vms: Vec<Vm> = if args.start { api.get("/v1/vms").unwrap_or_default() } else { Vec::new() };
     let runs = |name: &str| vms.iter().any(|vm| vm.name == name && vm.state == "running");
     super::batch::report(api, change, |name| either(runs(name), "running", "deployed"))
