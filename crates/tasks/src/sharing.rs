@@ -66,7 +66,7 @@ impl Families {
 /// Records which files of the VMs on a volume share blocks with each other. Sharing with snapshots does not count.
 pub(crate) fn record_families(task: &Running, db: &ClusterDb, volume: &str) -> Result<()> {
     let (files, mut families) =
-        (Vec::from_iter(space::users(task, db, volume)?.into_keys()), Families::default());
+        (Vec::from_iter(space::local_users(task, db, volume)?.into_keys()), Families::default());
     for file in &files {
         let mut shared = Shared::default();
         shared.measure(Store { node: task, volume }, std::slice::from_ref(file))?;
@@ -105,8 +105,9 @@ impl Copy<'_> {
     }
 
     fn candidates(&self, task: &Running, db: &ClusterDb) -> Result<FamilyJob> {
-        let (users, absolute) =
-            (space::users(task, db, self.volume)?, |path: &str| paths::absolute(task, self.volume, path));
+        let (users, absolute) = (space::local_users(task, db, self.volume)?, |path: &str| {
+            paths::absolute(task, self.volume, path)
+        });
         let files_of = |name: &String| {
             Vec::from_iter(users.iter().filter(|(_, vms)| vms.contains(name)).map(|(path, _)| absolute(path)))
         };

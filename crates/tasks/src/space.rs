@@ -71,13 +71,26 @@ pub(crate) fn check_ranges(volume: &str, count: usize) -> Result<()> {
 }
 
 /// The VMs that use each file on the volume.
-pub(crate) fn users(
+fn users(node: &dyn Backend, db: &ClusterDb, volume: &str) -> Result<BTreeMap<String, Vec<String>>> {
+    users_among(node, db, volume, paths::readable(db))
+}
+
+/// As [`users`], without what only other volumes could tell, so that one that stalls delays nothing.
+pub(crate) fn local_users(
     node: &dyn Backend,
     db: &ClusterDb,
     volume: &str,
 ) -> Result<BTreeMap<String, Vec<String>>> {
-    let job =
-        VmFilesJob::Captured { vms: names::machines(db).cloned().collect(), volumes: paths::readable(db) };
+    users_among(node, db, volume, db.volumes.keys().map(|name| (name.clone(), name == volume)).collect())
+}
+
+fn users_among(
+    node: &dyn Backend,
+    db: &ClusterDb,
+    volume: &str,
+    volumes: BTreeMap<String, bool>,
+) -> Result<BTreeMap<String, Vec<String>>> {
+    let job = VmFilesJob::Captured { vms: names::machines(db).cloned().collect(), volumes };
     let files: BTreeMap<String, Vec<String>> =
         in_helper(node, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)?;
     let here = |(file, vms): (String, Vec<String>)| {
