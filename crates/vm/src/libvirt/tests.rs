@@ -38,6 +38,7 @@ impl Rig {
         let rig = Rig { dir, uuid };
         fs::create_dir_all(rig.definition().parent().unwrap()).unwrap();
         fs::write(rig.definition(), rig.xml(512)).unwrap();
+        fs::write(rig.volumes().join("V/web1.img"), "").unwrap();
         rig
     }
 

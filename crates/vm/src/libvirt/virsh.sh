@@ -13,7 +13,9 @@ fail() { echo "error: $*" >&2; exit 1; }
 
 runs() { grep -qs -e "$uuid" "/proc/$(cat "$1/pid" 2>/dev/null || echo none)/cmdline"; }
 start() {
-    env -i PATH="$PATH" setsid sh -c 'while sleep 0.1; do :; done' qemu -uuid "$uuid" </dev/null >/dev/null 2>&1 &
+    image=$own/../ClusterStorage/V/web1.img
+    [ -e "$image" ] || image=/dev/null
+    env -i PATH="$PATH" setsid sh -c 'while sleep 0.1; do :; done' qemu -uuid "$uuid" 3<"$image" </dev/null >/dev/null 2>&1 &
     echo $! >"$1/pid"
     until runs "$1"; do sleep 0.01; done
     echo "$2" >"$1/state"

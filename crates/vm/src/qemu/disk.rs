@@ -207,10 +207,6 @@ impl Disk {
                 .map_err(Failure::new)?;
             check_iso(&self.path, &real).map_err(Failure::Config)?;
         }
-        if !self.readonly {
-            // An image on a foreign file system may belong to another user.
-            let _kept_as_it_is = crate::attributes::make_private(&layer.file);
-        }
         let mut layers = vec![layer];
         while let Some(next) = base {
             let (layer, below) = Layer::open(&next.0, next.1, true)?;
@@ -222,6 +218,10 @@ impl Disk {
                      chain; flatten it with qemu-img commit or qemu-img convert"
                 )));
             }
+        }
+        if !self.readonly {
+            // An image on a foreign file system may belong to another user.
+            let _kept_as_it_is = crate::attributes::make_private(&layers[0].file);
         }
         Ok(layers)
     }
@@ -409,7 +409,9 @@ mod tests {
         let layers = disk.open(false).unwrap();
         let names: Vec<_> = layers.iter().map(|layer| layer.path.file_name().unwrap()).collect();
         assert_eq!(names, ["top", "middle", "base"]);
+        assert_eq!(top.metadata().unwrap().mode() & 0o077, 0, "what a guest writes is private");
         // An image on itself.
+        std::fs::set_permissions(&top, std::os::unix::fs::PermissionsExt::from_mode(0o644)).unwrap();
         std::fs::write(&middle, qcow2::header("top", Some("qcow2"), 0)).unwrap();
         assert!(
             matches!(disk.open(false), Err(Failure::Config(text)) if text.contains("a loop in its backing chain"))

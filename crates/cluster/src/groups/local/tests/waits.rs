@@ -177,9 +177,7 @@ fn a_group_that_waits_can_be_released() {
 
 #[test]
 fn a_running_service_shows_that_its_volume_was_taken_offline() {
-    let mut world = World::new(&[("addr", ""), ("app", "addr")]);
-    world.configure();
-    world.did();
+    let mut world = World::online(&[("addr", ""), ("app", "addr")]);
     lack(&mut world, &["app"], false);
     assert_eq!(world.shown("app").0, ResourceState::Online, "its I/O only waits");
     let wait =
