@@ -31,6 +31,7 @@ REPEATS=(
     endurance::
     failover::a_burst_of_new_files_outlives_the_power_cut_on_ext4
     failover::random_faults
+    faults::names_and_full_volumes
     fsx::a_block_of_an_extent_tree
     fsx::every_mode
     handover::programs_outlive_a_csvfs_that_is_replaced
@@ -43,6 +44,7 @@ REPEATS=(
     posix::metadata_by_smb
     repair::damage_to_ext4
     snapshot_faults::each_quick_fault_once
+    snapshots::an_aged_image_is
     storage_errors::an_ext4_that_shut_down
     tpm::
     vm_disks::disks_change_and_move
