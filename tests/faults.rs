@@ -310,7 +310,8 @@ fn strangers_are_refused() -> anyhow::Result<()> {
         let login = format!("smbclient //{addr}/{VOLUME} -p {port} -m SMB3 -U \"csvnode%{password}\" -c ls");
         Ok::<_, anyhow::Error>(!lab.sh(node, &format!("{login} 2>&1 || true"))?.contains("LOGON_FAILURE"))
     };
-    ensure!(!smb("n1", "wrong")?, "a wrong password was not refused");
+    // The volume does not wait for its smbd.
+    wait::until("the refusal of a wrong password", DEADLINE, || Ok((!smb("n1", "wrong")?).then_some(())))?;
     ensure!(smb("n1", &format!("$(cat {secrets}/smb.password)"))?, "the right password was refused");
 
     lab.sh("n3", &format!("cp -rL {secrets} /run/csv/kept"))?;

@@ -11,6 +11,7 @@ from rows import ANEW, NOTHING, ROWS
 # What the cluster records by itself, and the history of requests.
 RECORDS = re.compile(
     r"^\.(events|operations\.(ended|next\w*))\b|^\.properties\.((groups|registered)\.\d+|volume\.\w+\.(sign|trimmed))$"
+    r"|^\.properties\.removed-vm\."
 )
 
 
@@ -50,7 +51,13 @@ class Table:
         return answer.json()
 
     def state(self):
-        database = flat(self.client.ask("GET", "/v1/database")["output"])
+        database = self.client.ask("GET", "/v1/database")["output"]
+        # The search for the copies of a removed VM begins at any time after the removal.
+        running = database["operations"]["running"]
+        database["operations"]["running"] = {
+            key: task for key, task in running.items() if not task["title"].startswith("Expire the copies")
+        }
+        database = flat(database)
         volumes = [
             volume["path"] for volume in self.client.ask("GET", "/v1/volumes") if volume["state"] == "online"
         ]
