@@ -1,6 +1,6 @@
 //! Creates a stopped copy of a VM, of one of its snapshots, or of a template.
 
-use super::new_copy::{self, Original};
+use super::new_copy::{self, Original, helper};
 use super::{Kind, Step, restore_vm, staged};
 use crate::addresses::{self, Candidate};
 use crate::deployment::{Lineage, Settings};
@@ -239,7 +239,7 @@ impl CloneVm {
         let directories = staged::directories(task, source)?;
         if self.deployed.is_some() || self.with_directory.contains(configured) {
             let like = Vec::from_iter(directories.first().cloned().map(as_own_directory));
-            helper(
+            helper::<()>(
                 task,
                 VmFilesJob::CreateDirectories { volume: file.volume.clone(), path: file.path.clone(), like },
             )?;
@@ -324,10 +324,6 @@ impl CloneVm {
         }
         Ok(Flow::Next)
     }
-}
-
-fn helper(task: &Running, job: VmFilesJob) -> Result<()> {
-    in_helper(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)
 }
 
 impl Kind for CloneVm {

@@ -106,7 +106,7 @@ pub(super) fn discard<'a>(task: &Running, files: impl Iterator<Item = &'a Staged
     directories.into_iter().try_for_each(|directory| helper(task, VmFilesJob::RemoveDirectory(directory)))
 }
 
-fn helper<T: DeserializeOwned>(task: &Running, job: VmFilesJob) -> Result<T> {
+pub(super) fn helper<T: DeserializeOwned>(task: &Running, job: VmFilesJob) -> Result<T> {
     in_helper(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)
 }
 

@@ -8,7 +8,7 @@ mod space;
 
 pub use replaced::held_writes;
 
-use super::new_copy::{self, Original};
+use super::new_copy::{self, Original, helper};
 use super::{Kind, Step, restore_vm, staged, undo};
 use crate::backups::{self, at_length};
 use crate::edits::{self, check_stopped, has_neighbour, named_group, named_vm};
@@ -19,14 +19,11 @@ use crate::snapshots::sets::{self, Part};
 use crate::snapshots::stamp;
 use crate::snapshots::store::Store;
 use crate::snapshots::undo::UndoSnapshot;
-use crate::worker::{SHORT_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running, names, paths, templates, usage, volumes};
 use csv_api_client::model::{Problem, ProblemKind, Remedy};
 use csv_cluster::db::{Access, Claim, ClusterDb, Command};
 use csv_file_helper::backup::{BackupJob, Listed, SavedFile};
-use csv_file_helper::files::{
-    Intent, Operation, Placement, RestoreQuery, Staged, User, VmFilesJob, as_own_directory,
-};
+use csv_file_helper::files::{Intent, Placement, RestoreQuery, Staged, User, VmFilesJob, as_own_directory};
 use csv_types::snapshot::{DIRECTORY, Key, VmLabel};
 use csv_vm::qemu::IDENTITY;
 use csv_vm::references::References;
@@ -579,10 +576,6 @@ fn without_restore_suffix(path: &str) -> String {
     let (directory, name) = path.rsplit_once('/').unwrap_or_default();
     let Some((stem, suffix)) = name.split_once("-restored-20") else { return path.to_owned() };
     format!("{directory}/{stem}{}", suffix.rfind('.').map_or("", |at| &suffix[at..]))
-}
-
-fn helper<T: serde::de::DeserializeOwned>(task: &Running, job: VmFilesJob) -> Result<T> {
-    in_helper(task, "", Operation::Vm(Box::new(job)), SHORT_LIMIT_S)
 }
 
 fn damaged(listed: &Listed) -> Problem {
