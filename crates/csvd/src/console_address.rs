@@ -75,13 +75,12 @@ pub(crate) fn keep(daemon: &Daemon, end: &Receiver<()>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_cluster::db::{Command, STOPS_LEVEL};
+    use csv_cluster::db::Command;
     use csv_node_tools::testbed::{Bed, n};
 
     #[test]
     fn only_the_last_holder_keeps_the_address_and_only_in_a_shutdown() {
         let mut bed = Bed::nodes(2);
-        bed.db.feature_level = STOPS_LEVEL;
         bed.machine(CONSOLE_ADDRESS, 1);
         bed.db.resources.get_mut(CONSOLE_ADDRESS).unwrap().status.state = ResourceState::Online;
         let held = Hold::None.next(&bed.db, n(1), true);

@@ -151,7 +151,7 @@ fn checked(daemon: &Daemon, mut command: Command) -> Result<Command> {
         canonical::names(&engine.db.read(), part)?;
         let kind_of = |name: &str| engine.db.read().resources.get(name).map(|resource| resource.kind.clone());
         canonical::values(part, daemon.config.cluster_port, kind_of).map_err(BadProperties)?;
-        properties::complete_new(&engine.db.read(), &daemon.config.state_dir, part);
+        properties::complete_new(&engine.db.read(), part);
         *part = properties::complete_edit(&engine.db.read(), part.clone());
         daemon.block_on(properties::check_resource(&engine, part)).map_err(BadProperties)?;
         if !is_step {

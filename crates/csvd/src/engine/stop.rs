@@ -2,7 +2,7 @@
 
 use super::consensus::Failed;
 use super::{Engine, Reservation, VOTE_LIMIT};
-use csv_cluster::db::{ClusterDb, Command, Node, STOPS_LEVEL, StopStage};
+use csv_cluster::db::{ClusterDb, Command, Node, StopStage};
 use csv_cluster::stop::{Local, Next, Stop, group_limit_ms};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -63,8 +63,7 @@ pub(crate) async fn release_roles(engine: &Engine) {
     let has_heir = has_quorum
         && engine.is_up()
         && engine.db.read().nodes.values().any(|node| node.stands() && !node.leaving);
-    let waits_for_vote = has_heir && engine.db.read().feature_level < STOPS_LEVEL;
-    if !is_released || (waits_for_vote && !engine.is_expendable(VOTE_LIMIT).await) {
+    if !is_released {
         let text = "this node is stopping although the other nodes still need its vote or one of its volumes";
         engine.event("", "vote-kept", text.to_owned());
     }

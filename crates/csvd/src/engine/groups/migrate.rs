@@ -422,8 +422,7 @@ async fn prepare(
     }
     let from = engine.db.read().groups.get(name).and_then(|group| group.owner);
     let listen = engine.addr_for_moves(from).ok_or("this node has no address")?.to_string();
-    // A resource host of the previous release uses certificates unless it is asked for a key.
-    let arguments = json!({ "listen": listen, "hardware": hardware, "with_key": true });
+    let arguments = json!({ "listen": listen, "hardware": hardware });
     let entry = Entry::Control { verb: "incoming".to_owned(), arguments };
     step(What::Call { resource: machine.to_owned(), entry }, PREPARE_LIMIT).await
 }

@@ -3,8 +3,7 @@
 //! Types of csvfs, systemd units and OCF agents are asked here; what this node does not have, another one may. A type from a
 //! shared library is checked by what the database says of it: a library is loaded into resource hosts only.
 
-use super::migrate;
-use super::migrate::GroupRequest;
+use super::migrate::{self, GroupRequest};
 use crate::engine::Engine;
 use anyhow::{Context, Result, anyhow, bail};
 use csv_cluster::db::{ClusterDb, Command, LibraryType, NewResource};
@@ -119,7 +118,7 @@ pub(crate) fn complete_edit(db: &ClusterDb, mut command: Command) -> Command {
 }
 
 /// Adds to a new resource what it would be unsafe without.
-pub(crate) fn complete_new(db: &ClusterDb, state_dir: &std::path::Path, command: &mut Command) {
+pub(crate) fn complete_new(db: &ClusterDb, command: &mut Command) {
     let Command::ResourceAdd { resource: new } = command else { return };
     // A renamed VM keeps the UUID and MAC addresses of its old name.
     let identity = new.properties.get(csv_vm::qemu::IDENTITY).unwrap_or(&new.name);
@@ -131,15 +130,6 @@ pub(crate) fn complete_new(db: &ClusterDb, state_dir: &std::path::Path, command:
         && db.resources.values().any(has_it)
     {
         new.properties.insert(csv_vm::qemu::IDENTITY.to_owned(), uuid::Uuid::new_v4().to_string());
-    }
-    // Nodes of the previous release look for a group's passwords among the checkpoints of its shares.
-    let passwords = types::share::password_files(state_dir, &new.group);
-    let are_kept = db.feature_level >= csv_cluster::db::OWNERS_LEVEL
-        || new.properties.contains_key("passdb_dir")
-        || !db.has_own_passwords(&new.group)
-        || db.resources.values().any(|of| of.checkpoints.contains(&passwords[0]));
-    if new.kind == "FileShare" && new.checkpoints.is_empty() && !are_kept {
-        new.checkpoints = passwords;
     }
 }
 

@@ -6,15 +6,11 @@
 //! so it is never shortened when one of them is not a volume's.
 
 use std::collections::BTreeMap;
-use std::fs::{self, Permissions};
-use std::io;
-use std::os::unix::fs::PermissionsExt as _;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 const SESSIONS: &str = "/sys/class/iscsi_session";
 const RECOVERY: &str = "recovery_tmo";
-/// The mode that the kernel gives the file.
-const WRITABLE: u32 = 0o644;
 /// SCSI device types that hold no data: array controller, enclosure, none.
 const NO_DATA: [&str; 3] = ["12", "13", "31"];
 
@@ -55,9 +51,6 @@ impl Recovery {
     pub(super) fn restore(&mut self, multipath_s: Option<u64>) {
         self.previous.retain(|session, _| session.exists());
         for session in entries(&self.sessions) {
-            if let Err(error) = make_writable(&session.join(RECOVERY)) {
-                tracing::debug!(%error, session = %session.display(), "cannot make {RECOVERY} writable");
-            }
             if read(&session.join("state")) != "LOGGED_IN" {
                 continue;
             }
@@ -68,14 +61,6 @@ impl Recovery {
             }
         }
     }
-}
-
-/// Earlier releases made the file read-only for a moment, and left it so when they were killed.
-fn make_writable(file: &Path) -> io::Result<()> {
-    if file.metadata()?.permissions().readonly() {
-        fs::set_permissions(file, Permissions::from_mode(WRITABLE))?;
-    }
-    Ok(())
 }
 
 fn write(session: &Path, value: &str) -> bool {
@@ -170,9 +155,7 @@ mod tests {
         let (sysfs, mut recovery) = Sysfs::new();
         sysfs.set("device/target3:0:0/3:0:0:1/block/sda/holders/dm-0/dm/uuid", "mpath-3600\n");
         sysfs.set(RECOVERY, "0\n");
-        fs::set_permissions(sysfs.file(RECOVERY), Permissions::from_mode(0o444)).unwrap();
         recovery.restore(None);
-        assert!(!sysfs.file(RECOVERY).metadata().unwrap().permissions().readonly());
         assert_eq!(sysfs.time(), "0", "multipathd owns the value");
         recovery.restore(Some(5));
         assert_eq!(sysfs.time(), "5");

@@ -10,7 +10,8 @@
 //!   every path for that.
 //! * Each hold is a file in the run directory, so that the next csvd releases it, and no path that an administrator failed.
 
-use super::{Engine, ask, device_of, map_of};
+use super::{ask, device_of, map_of};
+use crate::engine::Engine;
 use crate::engine::luns::disks_below;
 use csv_lun::reservation::{ReservationError, Reservations};
 use std::collections::BTreeSet;
