@@ -4,7 +4,7 @@ use crate::engine::groups::end_hosts_of_a_former_life;
 use crate::engine::identity::{self, Identity};
 use crate::engine::witness::node::{self, WITNESS_NODE, WitnessNode};
 use crate::engine::{Engine, Reservation, backup, forced, lifecycle, stop, unix_ms};
-use crate::events::EventLog;
+use crate::node::events::Events;
 use crate::process::end_leftovers;
 use anyhow::{Context, Result, bail};
 use csv_types::config::LocalConfig;
@@ -24,7 +24,7 @@ const OTHER_PROGRAMS_S: u64 = 30;
 #[derive(Debug)]
 pub(crate) struct Daemon {
     pub(crate) config: LocalConfig,
-    pub(crate) events: Arc<Mutex<EventLog>>,
+    pub(crate) events: Events,
     runtime: Runtime,
     engine: RwLock<Option<Arc<Engine>>>,
     /// `csvd --witness`: this machine is to be a witness node, and no node.
@@ -38,7 +38,7 @@ pub(crate) struct Daemon {
 
 impl Daemon {
     /// Starts the engine, if this machine is in a cluster. A database that cannot be used is told, not mended.
-    pub(crate) fn start(config: LocalConfig, events: EventLog, as_witness: bool) -> Result<Arc<Daemon>> {
+    pub(crate) fn start(config: LocalConfig, events: Events, as_witness: bool) -> Result<Arc<Daemon>> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -47,7 +47,7 @@ impl Daemon {
             .context("cannot start the network threads")?;
         let daemon = Arc::new(Daemon {
             config,
-            events: Arc::new(Mutex::new(events)),
+            events,
             runtime,
             engine: RwLock::new(None),
             as_witness,
@@ -101,7 +101,7 @@ impl Daemon {
     }
 
     pub(crate) fn event(&self, kind: &str, message: String) {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner).add("", kind, message);
+        self.events.add("", kind, message);
     }
 
     /// Does csvd do what it has to? Why not, if not.

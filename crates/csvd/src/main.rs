@@ -12,9 +12,9 @@ mod console_address;
 mod daemon;
 mod directories;
 mod engine;
-mod events;
 mod launcher;
 mod mount_point;
+mod node;
 mod pending_writes;
 mod process;
 mod requests;
@@ -28,18 +28,17 @@ mod watchdog;
 
 use anyhow::Context;
 use clap::Parser;
-use csv_types::NodeId;
 use csv_types::config::{LocalConfig, NodeFile};
 use daemon::Daemon;
-use events::EventLog;
 use nix::sys::signal::SigSet;
+use node::events::Events;
 use rustix::fs::{FlockOperation, flock};
 use server::Server;
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use watchdog::Watchdog;
 
@@ -78,7 +77,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
     SigSet::empty().thread_set_mask().context("cannot unblock signals")?;
     launcher::Launcher::get().context("cannot create the thread that starts csvfs")?;
 
-    let mut events = EventLog::open(&config.state_dir, NodeId(0));
+    let events = Events::open(&config.state_dir);
     events.add("", "csvd-started", format!("csvd started on {}", config.node));
     let api_sockets = csv_api_server::Sockets::bind(&config.run_dir);
     let listener = server::listen(&config.run_dir.join("csvd.sock"))?;
@@ -107,7 +106,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
     watchdog.put_out();
     let _ = fs::remove_file(daemon.config.run_dir.join("csvd.sock"));
     daemon.event("csvd-ended", "csvd stopped".into());
-    daemon.events.lock().unwrap_or_else(PoisonError::into_inner).flush();
+    daemon.events.flush();
     Ok(())
 }
 

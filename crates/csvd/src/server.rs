@@ -19,7 +19,8 @@ use csv_node_tools::node::refusal_line;
 use csv_node_tools::request::{Answered, Asked};
 use csv_types::admin::{Answer, ControlWay, IoCounts, LINE_BYTES_MAX, PathFault, Request, VolumeState};
 use csv_types::{Epoch, Mode, ModeKind, Reason};
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 use serde_json::Value;
 use std::io::{BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -27,7 +28,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fs, thread};
 
@@ -161,8 +162,7 @@ impl Server {
                         agent.volume.collect_events(&self.daemon.events);
                     }
                 }
-                let events = self.daemon.events.lock().unwrap_or_else(PoisonError::into_inner);
-                Ok(Answer::Events { events: events.after(*after) })
+                Ok(Answer::Events { events: self.daemon.events.after(*after) })
             }
             Request::Stop => {
                 self.daemon.stop();

@@ -13,8 +13,8 @@
 //! file, the socket still leads to the process. One that does not answer for long is killed ([`crate::silence`]).
 
 use crate::connection::{Connection, Given};
-use crate::events::EventLog;
 use crate::mount_point;
+use crate::node::events::Events;
 use crate::pending_writes::PendingWrites;
 use crate::process::{Process, Woken, is_csvfs};
 use crate::silence::{HUNG_LIMIT, LOOK_EVERY, MustStop, SILENT_LIMIT, Silence};
@@ -239,7 +239,7 @@ impl Volume {
     }
 
     /// Fetches csvfs's new events into the log, if there can be any.
-    pub(crate) fn collect_news(&self, log: &Mutex<EventLog>) {
+    pub(crate) fn collect_news(&self, log: &Events) {
         let is_due = {
             let cursor = lock(&self.cursor);
             cursor.pid != self.pid() || cursor.fetched.is_none_or(|at| at.elapsed() >= EVENTS_EVERY)
@@ -250,7 +250,7 @@ impl Volume {
     }
 
     /// Fetches csvfs's new events into the log.
-    pub(crate) fn collect_events(&self, log: &Mutex<EventLog>) {
+    pub(crate) fn collect_events(&self, log: &Events) {
         let mut cursor = lock(&self.cursor);
         let pid = self.pid();
         if pid.is_none() {
@@ -264,12 +264,12 @@ impl Volume {
         cursor.fetched = Some(Instant::now());
         if let Ok(Answer::Events { events }) = self.look(&Request::Events { after: cursor.after }) {
             cursor.after = events.last().map_or(cursor.after, |event| event.seq);
-            lock(log).import(events, new_process);
+            log.import(events, new_process);
         }
     }
 
     /// The supervisor; returns after `Order::Stop` or `Order::Remove`.
-    pub(crate) fn supervise(&self, log: &Mutex<EventLog>) {
+    pub(crate) fn supervise(&self, log: &Events) {
         let mut backoff = BACKOFF_MIN;
         loop {
             match self.wait_for_order(None) {
@@ -303,7 +303,7 @@ impl Volume {
                             "no other csvfs of {} can take over the open files; applications lose access to them",
                             self.name
                         );
-                        lock(log).add(&self.name, "files-lost", text);
+                        log.add(&self.name, "files-lost", text);
                     }
                     match &*lock(&self.successor) {
                         Some(_) => "its replacement is ready".to_owned(),
@@ -317,7 +317,7 @@ impl Volume {
                 }
                 Order::Stop | Order::Remove => break,
             };
-            lock(log).add(&self.name, "csvfs-ended", format!("csvfs of {} {why}; {next}", self.name));
+            log.add(&self.name, "csvfs-ended", format!("csvfs of {} {why}; {next}", self.name));
             if self.has_successor() {
                 continue;
             }
@@ -385,7 +385,7 @@ impl Volume {
     }
 
     /// Stays with the process until it ends, by itself or by order. Returns how it ended.
-    fn watch(&self, mut process: Process, log: &Mutex<EventLog>) -> String {
+    fn watch(&self, mut process: Process, log: &Events) -> String {
         let writes = PendingWrites::of(&self.paths.config, &self.name);
         self.set_pid(Some(process.pid()));
         if let Err(e) = self.write_pid_file(process.pid()) {
@@ -431,16 +431,13 @@ impl Volume {
     }
 
     /// A node that stops does not wait: it keeps its key and is fenced, and its next csvd waits again.
-    fn wait_for_writes(&self, writes: &PendingWrites, log: &Mutex<EventLog>) {
-        writes.wait(
-            || lock(&self.status).order.ends(),
-            |text| lock(log).add(&self.name, "writes-pending", text),
-        );
+    fn wait_for_writes(&self, writes: &PendingWrites, log: &Events) {
+        writes.wait(|| lock(&self.status).order.ends(), |text| log.add(&self.name, "writes-pending", text));
     }
 
     /// The kernel goes on writing for attached disks when csvfs has ended. Until that is over csvfs does not count as gone, so the node
     /// gets no new key and the volume is not closed.
-    fn end_direct_tables(&self, log: &Mutex<EventLog>) {
+    fn end_direct_tables(&self, log: &Events) {
         let mut pause = BACKOFF_MIN;
         while let Err(error) = csv_lun::disk::fall_back_all(&self.name) {
             if pause == BACKOFF_MIN {
@@ -449,7 +446,7 @@ impl Volume {
                      they have stopped; run `csvctl disk detach` if necessary",
                     self.name
                 );
-                lock(log).add(&self.name, "disk-stuck", text);
+                log.add(&self.name, "disk-stuck", text);
             }
             std::thread::sleep(pause);
             pause = (pause * 2).min(BACKOFF_MAX);
@@ -457,12 +454,7 @@ impl Volume {
     }
 
     /// What follows is as after any end: it is seen that nothing stays mounted.
-    fn end_silent(
-        &self,
-        process: &Process,
-        (silence, hung): (&mut Silence, &mut Silence),
-        log: &Mutex<EventLog>,
-    ) {
+    fn end_silent(&self, process: &Process, (silence, hung): (&mut Silence, &mut Silence), log: &Events) {
         let why = self.must_stop.why();
         let answers = why.is_none() && self.has_answered() || self.answers();
         let now = Instant::now();
@@ -474,7 +466,7 @@ impl Volume {
             _ => return,
         };
         let text = format!("csvfs of {} is not responding{why}; killing it", self.name);
-        lock(log).add(&self.name, "csvfs-silent", text);
+        log.add(&self.name, "csvfs-silent", text);
         process.signal(Signal::KILL);
     }
 
@@ -535,12 +527,12 @@ impl Volume {
         ["--config", config, "--volume", &self.name]
     }
 
-    fn spawn(&self, log: &Mutex<EventLog>) -> anyhow::Result<Process> {
+    fn spawn(&self, log: &Events) -> anyhow::Result<Process> {
         let successor = lock(&self.successor).take();
         let Given { device, goes_on } = self.connection.give();
         // Whoever looks at a mount that goes on waits for the csvfs that is to be started.
         if !goes_on && let Some(hidden) = mount_point::prepare(&self.paths.mount_point.path())? {
-            lock(log).add(&self.name, "files-hidden", hidden);
+            log.add(&self.name, "files-hidden", hidden);
         }
         let config = self.paths.config.to_string_lossy();
         let process = match successor.filter(|_| goes_on).and_then(Successor::begin) {
@@ -548,15 +540,15 @@ impl Volume {
             None => Process::spawn(&self.paths.program, &self.args(&config), device, None)?,
         };
         let text = format!("csvfs of {} started as process {}", self.name, process.pid());
-        lock(log).add(&self.name, "csvfs-started", text);
+        log.add(&self.name, "csvfs-started", text);
         Ok(process)
     }
 
     /// A csvfs that an earlier csvd started. One that lives but does not listen is killed.
-    fn adopt(&self, log: &Mutex<EventLog>) -> Option<Process> {
+    fn adopt(&self, log: &Events) -> Option<Process> {
         if let Some(process) = self.listener() {
             let text = format!("csvfs of {} is already running as process {}", self.name, process.pid());
-            lock(log).add(&self.name, "csvfs-adopted", text);
+            log.add(&self.name, "csvfs-adopted", text);
             self.connection.follow(&process);
             return Some(process);
         }
@@ -576,7 +568,7 @@ impl Volume {
             }
         }
         let text = format!("csvfs of {} (process {number}) was not listening and was killed", self.name);
-        lock(log).add(&self.name, "csvfs-stuck", text);
+        log.add(&self.name, "csvfs-stuck", text);
         process.signal(Signal::KILL);
         let _ = process.wait(None, Some(STOP_LIMIT));
         None
@@ -592,7 +584,6 @@ impl Volume {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_types::NodeId;
     use std::os::unix::fs::PermissionsExt;
     use std::path::Path;
     use std::sync::Arc;
@@ -641,8 +632,8 @@ mod tests {
     fn a_dead_csvfs_is_started_again_until_told_otherwise() {
         let dir = tempfile::tempdir().unwrap();
         let volume = volume(dir.path());
-        let log = Arc::new(Mutex::new(EventLog::open(dir.path(), NodeId(1))));
-        let (supervisor, its_log) = (Arc::clone(&volume), Arc::clone(&log));
+        let log = Events::open(dir.path());
+        let (supervisor, its_log) = (Arc::clone(&volume), log.clone());
         let thread = std::thread::spawn(move || supervisor.supervise(&its_log));
 
         let first = wait_pid(&volume, |pid| pid.is_some());
@@ -650,7 +641,7 @@ mod tests {
         let second = wait_pid(&volume, |pid| pid.is_some() && pid != first);
         volume.order(Order::StayDead);
         kill(second);
-        let stays_down = || lock(&log).after(0).iter().any(|event| event.message.ends_with("stays down"));
+        let stays_down = || log.after(0).iter().any(|event| event.message.ends_with("stays down"));
         let deadline = Instant::now() + LIMIT;
         while !stays_down() {
             assert!(Instant::now() < deadline, "no event of the power cut");
@@ -660,7 +651,7 @@ mod tests {
         volume.wait_ended();
         thread.join().unwrap();
 
-        let kinds: Vec<String> = lock(&log).after(0).into_iter().map(|event| event.kind).collect();
+        let kinds: Vec<String> = log.after(0).into_iter().map(|event| event.kind).collect();
         assert_eq!(kinds, ["csvfs-started", "csvfs-ended", "csvfs-started", "csvfs-ended"]);
         assert!(!volume.pid_file().exists());
     }
@@ -673,8 +664,8 @@ mod tests {
         let why =
             move || is_cut_off.load(std::sync::atomic::Ordering::SeqCst).then(|| "no quorum".to_owned());
         let volume = volume_that(dir.path(), MustStop::new(why));
-        let log = Arc::new(Mutex::new(EventLog::open(dir.path(), NodeId(1))));
-        let (supervisor, its_log) = (Arc::clone(&volume), Arc::clone(&log));
+        let log = Events::open(dir.path());
+        let (supervisor, its_log) = (Arc::clone(&volume), log.clone());
         let thread = std::thread::spawn(move || supervisor.supervise(&its_log));
         let first = wait_pid(&volume, |pid| pid.is_some());
         cut_off.store(true, std::sync::atomic::Ordering::SeqCst);
@@ -682,7 +673,7 @@ mod tests {
         volume.order(Order::Remove);
         volume.wait_ended();
         thread.join().unwrap();
-        let events = lock(&log).after(0);
+        let events = log.after(0);
         let silent = events.iter().find(|event| event.kind == "csvfs-silent").unwrap();
         assert!(silent.message.contains("no quorum"), "{}", silent.message);
         assert!(events.iter().any(|event| event.message.contains("signal 9")));
@@ -692,7 +683,7 @@ mod tests {
     fn stop_ends_a_running_csvfs() {
         let dir = tempfile::tempdir().unwrap();
         let volume = volume(dir.path());
-        let log = Arc::new(Mutex::new(EventLog::open(dir.path(), NodeId(1))));
+        let log = Events::open(dir.path());
         let supervisor = Arc::clone(&volume);
         let thread = std::thread::spawn(move || supervisor.supervise(&log));
         let pid = wait_pid(&volume, |pid| pid.is_some());

@@ -10,8 +10,9 @@
 //! the restore can be repeated.
 
 use super::identity::{self, Identity};
-use super::lifecycle::{Log, VERSION, aside_remains};
+use super::lifecycle::{VERSION, aside_remains};
 use super::{Engine, unix_ms};
+use crate::node::events::Events;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{ClusterDb, FEATURE_LEVEL, NewNode};
 use csv_net::{NodeKey, Peer, who_is_at, write_secrets};
@@ -91,7 +92,7 @@ pub(crate) fn read(path: &Path) -> Result<ClusterDb> {
 /// Makes a cluster of this machine alone from a backup.
 pub(crate) async fn restore(
     config: &LocalConfig,
-    events: Log,
+    events: Events,
     mut db: ClusterDb,
     others_are_down: bool,
 ) -> Result<Arc<Engine>> {

@@ -6,7 +6,6 @@ use csv_cluster::db::{Command, EventKind, MemberState, NewEvent};
 use csv_types::NodeId;
 use csv_types::admin::Event;
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 /// Events in one command.
@@ -130,7 +129,7 @@ impl Engine {
         }
         let mut known = self.forwarded.lock().await;
         let mut forwarded = known.clone();
-        let news = self.events.lock().unwrap_or_else(PoisonError::into_inner).after(forwarded.last);
+        let news = self.events.after(forwarded.last);
         let held_back = forwarded.repeats.due(super::unix_ms());
         let held_back = held_back.into_iter().map(|event| self.as_new_event(&event)).collect();
         if !self.add_events(held_back).await {

@@ -4,7 +4,7 @@ use super::consensus::Failed;
 use super::identity::{self, Identity};
 use super::witness::node;
 use super::{Engine, VOTE_LIMIT, unix_ms};
-use crate::events::EventLog;
+use crate::node::events::Events;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{Applied, Command, FEATURE_LEVEL, Init, NewNode, Node, NodeState, Refused, Secrets};
 use csv_net::{
@@ -30,8 +30,6 @@ const TOKEN_MEMBERS_MAX: usize = 4;
 /// A token that another member has made is known here after this time.
 const TOKEN_ARRIVES_MAX: Duration = Duration::from_secs(1);
 
-pub(crate) type Log = Arc<std::sync::Mutex<EventLog>>;
-
 /// New ones: a random password.
 pub(super) fn new_secrets() -> Secrets {
     Secrets { smb_password: Uuid::new_v4().simple().to_string(), ..Secrets::default() }
@@ -40,7 +38,7 @@ pub(super) fn new_secrets() -> Secrets {
 /// Makes a cluster with this node as its first.
 pub(crate) async fn create(
     config: &LocalConfig,
-    events: Log,
+    events: Events,
     name: &str,
     id: Option<Uuid>,
     settings: Vec<(String, String)>,
@@ -134,7 +132,7 @@ pub(crate) async fn ask_to_join(config: &LocalConfig, token: &str, rejoin: bool)
 }
 
 /// Becomes a node of the cluster that let this machine in. What was there is put aside.
-pub(crate) async fn settle(config: &LocalConfig, events: Log, admitted: &Admitted) -> Result<Arc<Engine>> {
+pub(crate) async fn settle(config: &LocalConfig, events: Events, admitted: &Admitted) -> Result<Arc<Engine>> {
     Engine::start(config.clone(), admitted.keep(config)?, events).await
 }
 

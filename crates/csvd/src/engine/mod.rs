@@ -56,23 +56,23 @@ mod version;
 pub(crate) mod volumes;
 pub(crate) mod witness;
 
-use crate::engine::consensus::Consensus;
-use crate::engine::detector::FailureDetector;
-use crate::engine::quorum_watch::QuorumWatch;
-use crate::events::EventLog;
+use crate::node::events::Events;
 use crate::san::{iscsi, multipath};
 use anyhow::{Context, Result};
+use consensus::Consensus;
 use csv_cluster::db::Node;
 use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};
 use csv_net::{Known, PeerAddr, Peers, PeersOptions, Secrets, ServerHandle, ServerOptions};
 use csv_raft::{Handle, Options, SnapshotRule, Timing};
 use csv_types::NodeId;
 use csv_types::config::LocalConfig;
+use detector::FailureDetector;
 use groups::Groups;
 use identity::Identity;
 use incarnation::Incarnation;
 use machine::{Db, Machine};
 use parking_lot::Mutex;
+use quorum_watch::QuorumWatch;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -107,20 +107,13 @@ fn load_secrets(config: &LocalConfig) -> Result<Arc<Secrets>> {
         .with_context(|| format!("the node's secrets in {} cannot be used", config.secrets_dir.display()))
 }
 
-/// Number of the last event in the log, which is this node's from now on.
-fn newest_event(events: &std::sync::Mutex<EventLog>, node: NodeId) -> u64 {
-    let mut log = events.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-    log.set_node(node);
-    log.after(0).last().map_or(0, |event| event.seq)
-}
-
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Engine {
     pub(crate) config: LocalConfig,
     pub(crate) identity: Identity,
     pub(crate) db: Db,
-    pub(crate) events: Arc<std::sync::Mutex<EventLog>>,
+    pub(crate) events: Events,
     pub(crate) incarnation: Incarnation,
     pub(crate) volumes: Volumes,
     pub(crate) groups: Groups,
@@ -174,7 +167,7 @@ impl Engine {
     pub(crate) async fn start(
         config: LocalConfig,
         identity: Identity,
-        events: Arc<std::sync::Mutex<EventLog>>,
+        events: Events,
     ) -> Result<Arc<Engine>> {
         let (host_name, is_first_start) = (config.node.clone(), !Incarnation::exists(&config.run_dir));
         // By default it was the machine's, which may have another one by now.
@@ -206,10 +199,7 @@ impl Engine {
             consensus: Consensus::new(&identity, db.clone(), raft, peers),
             detector: FailureDetector::new(identity.node),
             quorum: QuorumWatch::new(),
-            forwarded: tokio::sync::Mutex::new(forward::Forwarded::up_to(newest_event(
-                &events,
-                identity.node,
-            ))),
+            forwarded: tokio::sync::Mutex::new(forward::Forwarded::up_to(events.set_node(identity.node))),
             planning: tokio::sync::Notify::new(),
 
             routes: networks::Routes::default(),
@@ -312,7 +302,7 @@ impl Engine {
 
     /// A local event, for this node's log.
     pub(crate) fn event(&self, subject: &str, kind: &str, message: String) {
-        self.events.lock().unwrap_or_else(std::sync::PoisonError::into_inner).add(subject, kind, message);
+        self.events.add(subject, kind, message);
     }
 
     /// Where every node is.

@@ -8,10 +8,12 @@
 use csv_sys::events::{EventFile, moved_away};
 use csv_types::NodeId;
 use csv_types::admin::Event;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Events kept in memory and given out.
@@ -22,9 +24,42 @@ const FILE_BYTES_MAX: u64 = 8 << 20;
 /// For the last events to reach the file.
 const END_LIMIT: Duration = Duration::from_secs(1);
 
-/// See the module's text.
+/// The node's event log. Clones share it.
+#[derive(Debug, Clone)]
+pub(crate) struct Events(Arc<Mutex<EventLog>>);
+
+impl Events {
+    pub(crate) fn open(state_dir: &Path) -> Events {
+        Events(Arc::new(Mutex::new(EventLog::open(state_dir, NodeId(0)))))
+    }
+
+    /// Sets the node number for later events, and returns the number of the newest event.
+    pub(crate) fn set_node(&self, node: NodeId) -> u64 {
+        let mut log = self.0.lock();
+        log.node = node;
+        log.ring.back().map_or(0, |event| event.seq)
+    }
+
+    pub(crate) fn add(&self, volume: &str, kind: &str, message: String) {
+        self.0.lock().add(volume, kind, message);
+    }
+
+    pub(crate) fn import(&self, events: Vec<Event>, dedupe: bool) {
+        self.0.lock().import(events, dedupe);
+    }
+
+    pub(crate) fn after(&self, after: u64) -> Vec<Event> {
+        self.0.lock().after(after)
+    }
+
+    /// Waits briefly for pending events to reach the file.
+    pub(crate) fn flush(&self) {
+        self.0.lock().file.flush(END_LIMIT);
+    }
+}
+
 #[derive(Debug)]
-pub(crate) struct EventLog {
+struct EventLog {
     node: NodeId,
     file: EventFile,
     ring: VecDeque<Event>,
@@ -35,7 +70,7 @@ pub(crate) struct EventLog {
 
 impl EventLog {
     /// Opens the log in `state_dir` and reads back what is there. Lines that are not events are skipped.
-    pub(crate) fn open(state_dir: &Path, node: NodeId) -> EventLog {
+    fn open(state_dir: &Path, node: NodeId) -> EventLog {
         let path = state_dir.join("events.jsonl");
         let file = EventFile::open(&path, FILE_BYTES_MAX);
         let mut log = EventLog { node, file, ring: VecDeque::new(), counts: BTreeMap::new(), next_seq: 1 };
@@ -47,11 +82,6 @@ impl EventLog {
             }
         }
         log
-    }
-
-    /// The node's number, once it is known.
-    pub(crate) fn set_node(&mut self, node: NodeId) {
-        self.node = node;
     }
 
     fn read_back(&mut self, file: impl BufRead) {
@@ -78,7 +108,7 @@ impl EventLog {
     }
 
     /// An event of csvd itself.
-    pub(crate) fn add(&mut self, volume: &str, kind: &str, message: String) {
+    fn add(&mut self, volume: &str, kind: &str, message: String) {
         tracing::info!(volume, kind, "{}", csv_types::input::one_line(&message));
         let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis());
         let event = Event {
@@ -93,7 +123,7 @@ impl EventLog {
     }
 
     /// Events of a csvfs, renumbered. `dedupe`: the csvfs may have told them to an earlier csvd.
-    pub(crate) fn import(&mut self, events: Vec<Event>, dedupe: bool) {
+    fn import(&mut self, events: Vec<Event>, dedupe: bool) {
         for event in events {
             let known = |e: &Event| Event { seq: event.seq, ..e.clone() } == event;
             if !(dedupe && self.ring.iter().any(known)) {
@@ -109,13 +139,8 @@ impl EventLog {
         self.keep(event);
     }
 
-    /// Before csvd ends: what is on its way to the file gets a moment to arrive.
-    pub(crate) fn flush(&self) {
-        self.file.flush(END_LIMIT);
-    }
-
     /// Events with a greater number than `after`, oldest first.
-    pub(crate) fn after(&self, after: u64) -> Vec<Event> {
+    fn after(&self, after: u64) -> Vec<Event> {
         self.ring.iter().filter(|event| event.seq > after).cloned().collect()
     }
 }

@@ -1,0 +1,3 @@
+//! What this node knows about itself and its cluster.
+
+pub(crate) mod events;
