@@ -5,7 +5,7 @@ use crate::engine::identity::{self, Identity};
 use crate::engine::witness::node::{self, WITNESS_NODE, WitnessNode};
 use crate::engine::{Engine, Reservation, backup, forced, lifecycle, stop, unix_ms};
 use crate::node::events::Events;
-use crate::process::end_leftovers;
+use crate::supervisor::process::end_leftovers;
 use anyhow::{Context, Result, bail};
 use csv_types::config::LocalConfig;
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! Makes the mount directory match the database; [`csv_types::mount_point`] has its layout. Every step leaves all wanted paths
 //! working, and the next pass continues after a crash.
 
-use crate::mount_point::{is_mounted, set_immutable};
+use crate::supervisor::mount_point::{is_mounted, set_immutable};
 use anyhow::{Context, Result, anyhow};
 use csv_cluster::db::ClusterDb;
 use csv_types::mount_point::{self, ANCHOR_PREFIX};
@@ -66,7 +66,7 @@ impl Plan {
             if is_mounted(&point) == Ok(true) {
                 is_complete = false;
             } else {
-                crate::mount_point::remove(&point);
+                crate::supervisor::mount_point::remove(&point);
                 fs::remove_file(dir.join(anchor(&volume)))?;
             }
         }

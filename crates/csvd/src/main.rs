@@ -7,23 +7,16 @@
 
 mod api;
 mod canonical;
-mod connection;
 mod console_address;
 mod daemon;
 mod directories;
 mod engine;
-mod launcher;
-mod mount_point;
 mod node;
-mod pending_writes;
-mod process;
 mod requests;
 mod san;
 mod server;
-mod silence;
-mod successor;
+mod supervisor;
 mod tickle;
-mod volume;
 mod watchdog;
 
 use anyhow::Context;
@@ -75,7 +68,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
 
     // Children inherit the mask, and csvfs must get its SIGTERM however csvd itself was started.
     SigSet::empty().thread_set_mask().context("cannot unblock signals")?;
-    launcher::Launcher::get().context("cannot create the thread that starts csvfs")?;
+    supervisor::launcher::Launcher::get().context("cannot create the thread that starts csvfs")?;
 
     let events = Events::open(&config.state_dir);
     events.add("", "csvd-started", format!("csvd started on {}", config.node));

@@ -10,7 +10,7 @@ use crate::daemon::Daemon;
 use crate::engine::agent::Agent;
 use crate::engine::{Engine, check};
 use crate::requests;
-use crate::volume::{Order, Volume};
+use crate::supervisor::{Order, Supervisor};
 use anyhow::{Context, anyhow, bail};
 use csv_api_client::client::{ClientError, read_line};
 use csv_api_server::audit::{HERE, root};
@@ -259,7 +259,7 @@ impl Server {
         }
     }
 
-    fn explain(&self, volume: &Volume, error: &ClientError) -> String {
+    fn explain(&self, volume: &Supervisor, error: &ClientError) -> String {
         match error {
             ClientError::Refused(message) => message.clone(),
             ClientError::Connect { .. } => match volume.pid() {
@@ -328,7 +328,7 @@ impl Server {
     }
 
     /// The row of a volume whose csvfs cannot speak for itself.
-    fn unavailable(&self, engine: &Engine, volume: &Volume, why: String) -> VolumeState {
+    fn unavailable(&self, engine: &Engine, volume: &Supervisor, why: String) -> VolumeState {
         let owner = engine.db.read().volumes.get(&volume.name).and_then(|volume| volume.owner);
         let role = if owner == Some(engine.me()) { "coordinator" } else { "data-server" };
         VolumeState {

@@ -9,7 +9,7 @@ use super::registrations::Registrations;
 use super::reservation::Fencing;
 use super::{Engine, growth, health, last_key, luns};
 use crate::san::multipath;
-use crate::volume::Volume;
+use crate::supervisor::Supervisor;
 use anyhow::{Context, Result, bail};
 use csv_api_client::client::ClientError;
 use csv_cluster::agent::{
@@ -62,7 +62,7 @@ const NOT_REGISTERED: &str = "this node has not registered";
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Agent {
-    pub(crate) volume: Arc<Volume>,
+    pub(crate) volume: Arc<Supervisor>,
     /// Where the LUN is on this node, if it has a path.
     pub(crate) device: Option<PathBuf>,
     pub(super) looks: growth::Looks,
@@ -130,7 +130,7 @@ struct Memory {
 }
 
 impl Agent {
-    pub(crate) fn new(volume: Arc<Volume>, device: Option<PathBuf>) -> Agent {
+    pub(crate) fn new(volume: Arc<Supervisor>, device: Option<PathBuf>) -> Agent {
         Agent {
             volume,
             device,

@@ -9,8 +9,8 @@ use super::arrivals::Arrivals;
 use super::luns::Looker;
 use super::{Engine, boot_ms, removal};
 use crate::directories::{Directories, Plan};
-use crate::silence::MustStop;
-use crate::volume::{Order, Volume, VolumePaths};
+use crate::supervisor::unresponsive::MustStop;
+use crate::supervisor::{Order, Supervisor, VolumePaths};
 use anyhow::{Context, Result};
 use csv_cluster::db::{ClusterDb, MemberState, NodeState};
 use csv_types::config::{ClusterConfig, Config, LocalConfig, VolumeConfig};
@@ -205,7 +205,7 @@ impl Volumes {
         engine: &Arc<Engine>,
         name: &str,
         device: Option<PathBuf>,
-        before: Option<Arc<Volume>>,
+        before: Option<Arc<Supervisor>>,
     ) -> Result<Arc<Agent>> {
         let volume = match before {
             Some(volume) => volume,
@@ -216,7 +216,7 @@ impl Volumes {
         Ok(agent)
     }
 
-    fn supervise(&self, engine: &Arc<Engine>, name: &str) -> Result<Arc<Volume>> {
+    fn supervise(&self, engine: &Arc<Engine>, name: &str) -> Result<Arc<Supervisor>> {
         let program = std::env::current_exe().context("cannot find csvd's own path")?.with_file_name("csvfs");
         let paths = VolumePaths {
             program,
@@ -224,7 +224,7 @@ impl Volumes {
             run_dir: engine.config.run_dir.clone(),
             mount_point: MountPoint::new(&engine.config.mount_dir, name),
         };
-        let volume = Arc::new(Volume::new(name.to_owned(), paths, must_stop(engine, name))?);
+        let volume = Arc::new(Supervisor::new(name.to_owned(), paths, must_stop(engine, name))?);
         let (supervised, events) = (volume.clone(), engine.events.clone());
         std::thread::Builder::new()
             .name(format!("csvfs-{name}"))

@@ -10,7 +10,7 @@
 //! So programs wait only for what cannot be done before. The two talk by a socket, which is the successor's standard output. When
 //! it closes before the byte, because csvd has ended or does not need the successor any more, the successor ends.
 
-use crate::process::Process;
+use super::process::Process;
 use anyhow::{Context, ensure};
 use csv_types::admin::SUCCESSOR_READY;
 use rustix::fd::OwnedFd;
@@ -76,7 +76,7 @@ impl Drop for Successor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::process::Woken;
+    use crate::supervisor::process::Woken;
     use std::fs::{self, File, Permissions};
     use std::os::unix::fs::PermissionsExt;
 

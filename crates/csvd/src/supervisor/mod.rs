@@ -10,18 +10,23 @@
 //!
 //! One thread runs `supervise`; others give orders and ask. A csvfs outlives csvd: a new csvd finds it by its socket
 //! (whose peer credentials name the process) and adopts it. If csvd dies between spawning and writing the pid
-//! file, the socket still leads to the process. One that does not answer for long is killed ([`crate::silence`]).
+//! file, the socket still leads to the process. One that does not answer for long is killed ([`unresponsive`]).
 
-use crate::connection::{Connection, Given};
-use crate::mount_point;
+mod fuse_connection;
+pub(crate) mod launcher;
+pub(crate) mod mount_point;
+mod pending_writes;
+pub(crate) mod process;
+mod successor;
+pub(crate) mod unresponsive;
+
 use crate::node::events::Events;
-use crate::pending_writes::PendingWrites;
-use crate::process::{Process, Woken, is_csvfs};
-use crate::silence::{HUNG_LIMIT, LOOK_EVERY, MustStop, SILENT_LIMIT, Silence};
-use crate::successor::Successor;
 use csv_api_client::client::{self, Client, ClientError};
 use csv_types::admin::{Answer, Request};
 use csv_types::mount_point::MountPoint;
+use fuse_connection::{Connection, Given};
+use pending_writes::PendingWrites;
+use process::{Process, Woken, is_csvfs};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fd::OwnedFd;
 use rustix::process::{Pid, Signal};
@@ -31,6 +36,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use successor::Successor;
+use unresponsive::{HUNG_LIMIT, LOOK_EVERY, MustStop, SILENT_LIMIT, Silence};
 
 /// Wait before a csvfs that ended early is started again; doubles from there.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -103,7 +110,7 @@ pub(crate) struct VolumePaths {
 
 /// See the module's text.
 #[derive(Debug)]
-pub(crate) struct Volume {
+pub(crate) struct Supervisor {
     pub(crate) name: String,
     paths: VolumePaths,
     wake: OwnedFd,
@@ -135,11 +142,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Volume {
-    pub(crate) fn new(name: String, paths: VolumePaths, must_stop: MustStop) -> std::io::Result<Volume> {
+impl Supervisor {
+    pub(crate) fn new(name: String, paths: VolumePaths, must_stop: MustStop) -> std::io::Result<Supervisor> {
         let book = paths.run_dir.join(format!("{name}.book"));
         let connection = Connection::new(paths.mount_point.clone(), book);
-        Ok(Volume {
+        Ok(Supervisor {
             name,
             paths,
             connection,
@@ -591,11 +598,11 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(30);
 
     /// A csvfs that never listens: enough to be supervised.
-    fn volume(dir: &Path) -> Arc<Volume> {
+    fn volume(dir: &Path) -> Arc<Supervisor> {
         volume_that(dir, MustStop::new(|| None))
     }
 
-    fn volume_that(dir: &Path, must_stop: MustStop) -> Arc<Volume> {
+    fn volume_that(dir: &Path, must_stop: MustStop) -> Arc<Supervisor> {
         let program = dir.join("csvfs");
         fs::write(&program, "#!/bin/sh\nexec sleep 600\n").unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
@@ -605,7 +612,7 @@ mod tests {
             run_dir: dir.to_owned(),
             mount_point: MountPoint::new(dir, "mount"),
         };
-        let volume = Arc::new(Volume::new("Volume1".into(), paths, must_stop).unwrap());
+        let volume = Arc::new(Supervisor::new("Volume1".into(), paths, must_stop).unwrap());
         // As an agent whose node may use the LUN.
         let agent = Arc::downgrade(&volume);
         volume.on_change(Box::new(move || {
@@ -616,7 +623,7 @@ mod tests {
         volume
     }
 
-    fn wait_pid(volume: &Volume, wanted: impl Fn(Option<i32>) -> bool) -> Option<i32> {
+    fn wait_pid(volume: &Supervisor, wanted: impl Fn(Option<i32>) -> bool) -> Option<i32> {
         let status = lock(&volume.status);
         let (status, result) =
             volume.changed.wait_timeout_while(status, LIMIT, |status| !wanted(status.pid)).unwrap();

@@ -9,8 +9,8 @@
 //! takes a copy. csvfs removes the book when it unmounts the volume, and csvd when csvfs ends again and again:
 //! then some request may be what ends it.
 
-use crate::mount_point;
-use crate::process::Process;
+use super::mount_point;
+use super::process::Process;
 use csv_types::mount_point::MountPoint;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;

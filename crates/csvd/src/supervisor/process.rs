@@ -1,18 +1,18 @@
 //! A running csvfs, child or adopted, held by a pidfd so that its number can never mean another process.
 
-use crate::launcher::Launcher;
+use super::launcher::Launcher;
 use anyhow::Context;
-use csv_sys::{child::ended_how, proc};
+use csv_sys::child::ended_how;
+use csv_sys::proc;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::process::{
     Pid, PidfdFlags, PidfdGetfdFlags, Signal, kill_process_group, pidfd_getfd, pidfd_open, pidfd_send_signal,
 };
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use std::{fs, io};
 
 /// For a csvfs without csvd to end.
 const LEFTOVER_LIMIT: Duration = Duration::from_secs(5);
