@@ -1,10 +1,11 @@
 //! What the daemon is at one moment: a node of a cluster, with its engine, or a machine that waits to become one.
 
 use crate::engine::groups::end_hosts_of_a_former_life;
-use crate::engine::identity::{self, Identity};
 use crate::engine::witness::node::{self, WITNESS_NODE, WitnessNode};
-use crate::engine::{Engine, Reservation, backup, forced, lifecycle, stop, unix_ms};
+use crate::engine::{Engine, Reservation, backup, forced, lifecycle, stop};
+use crate::node::clock::unix_ms;
 use crate::node::events::Events;
+use crate::node::identity::{self, Identity};
 use crate::supervisor::process::end_leftovers;
 use anyhow::{Context, Result, bail};
 use csv_types::config::LocalConfig;
@@ -21,7 +22,6 @@ const OFFLINE_LIMIT: Duration = Duration::from_secs(600);
 const OTHER_PROGRAMS_S: u64 = 30;
 
 /// See the module.
-#[derive(Debug)]
 pub(crate) struct Daemon {
     pub(crate) config: LocalConfig,
     pub(crate) events: Events,
@@ -337,7 +337,7 @@ impl Daemon {
         let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(engine) = self.engine().ok().filter(|engine| !engine.is_stopping()) else { return };
         self.runtime.block_on(stop::end_groups(&engine));
-        engine.incarnation.make_last();
+        engine.control.incarnation.make_last();
         crate::api::LEDGER.helpers.end();
         self.runtime.block_on(stop::release_roles(&engine));
         let agents = engine.volumes.all();
@@ -351,7 +351,7 @@ impl Daemon {
         // Nobody has seen whether the last writes of their unmount have failed.
         to_fence.extend(engine.db.read().volumes_of(engine.me()).into_iter().map(str::to_owned));
         if engine.groups.is_quiet()
-            && let Err(error) = engine.incarnation.retire()
+            && let Err(error) = engine.control.incarnation.retire()
         {
             tracing::warn!("{error:#}");
         }

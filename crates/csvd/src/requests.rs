@@ -273,7 +273,7 @@ fn to_look_at(scan_luns: bool, disks: impl Iterator<Item = String>) -> Vec<Strin
 pub(crate) fn status(engine: &Engine, witness_at: Option<String>) -> ClusterStatus {
     let metrics = engine.consensus.raft().metrics();
     let has_had_quorum = engine.quorum.cut_off().is_none() || engine.quorum.last_contact().is_some();
-    let seen = Seen { me: engine.me(), incarnation: engine.incarnation.get(), has_had_quorum };
+    let seen = Seen { me: engine.me(), incarnation: engine.incarnation(), has_had_quorum };
     let db = engine.db.read();
     let voters = metrics.voter_ids();
     let now = engine.consensus.cluster_ms();

@@ -47,7 +47,6 @@ const RESTART_LIMIT: Duration = Duration::from_secs(2);
 const FENCE_LIMIT: Duration = Duration::from_secs(9);
 
 /// What all connections share.
-#[derive(Debug)]
 pub(crate) struct Server {
     daemon: Arc<Daemon>,
     connections: AtomicUsize,

@@ -494,7 +494,7 @@ impl Agent {
         let Some(volume) = db.volumes.get(&self.volume.name) else { return Step::Wait };
         let local = Local {
             me: engine.me(),
-            incarnation: engine.incarnation.get(),
+            incarnation: engine.incarnation(),
             cut_off: engine.quorum.cut_off(),
             path: self.device.is_some()
                 && !memory.registrations.is_paused()
@@ -694,7 +694,7 @@ impl Agent {
             db: &db,
             volume: db.volumes.get(&self.volume.name).context("the volume no longer exists")?,
             me: engine.me(),
-            incarnation: engine.incarnation.get(),
+            incarnation: engine.incarnation(),
             now_ms: engine.quorum.now_ms(),
             noted: memory.last,
             owns: status.and_then(|status| match status.role {
@@ -967,7 +967,7 @@ impl Agent {
         let property = mark_key(engine.me());
         let mark = engine.consensus.next_mark();
         let mut changes = engine.db.changes();
-        let value = Some(format!("{} {mark}", engine.incarnation.get()));
+        let value = Some(format!("{} {mark}", engine.incarnation()));
         self.propose(engine, Command::Property { key: property.clone(), value })?;
         let deadline = tokio::time::Instant::now() + PROPOSE_LIMIT;
         // Those of other volumes are given after this one when they are greater.

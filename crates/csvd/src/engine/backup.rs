@@ -9,10 +9,11 @@
 //! Failure: until the identity is written, the last step, this machine is in no cluster and
 //! the restore can be repeated.
 
-use super::identity::{self, Identity};
+use super::Engine;
 use super::lifecycle::{VERSION, aside_remains};
-use super::{Engine, unix_ms};
+use crate::node::clock::unix_ms;
 use crate::node::events::Events;
+use crate::node::identity::{self, Identity};
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{ClusterDb, FEATURE_LEVEL, NewNode};
 use csv_net::{NodeKey, Peer, who_is_at, write_secrets};

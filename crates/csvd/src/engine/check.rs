@@ -7,6 +7,7 @@ use super::groups::{migrate, outside};
 use super::lifecycle::VERSION;
 use super::witness::setup;
 use super::{Engine, trust};
+use crate::node::clock::unix_ms;
 use crate::san::iscsi;
 use bytes::Bytes;
 use csv_cluster::db::FEATURE_LEVEL;
@@ -76,7 +77,7 @@ pub(crate) async fn answer_node(engine: &Arc<Engine>, request_json: &[u8]) -> Re
             });
             json(serde_json::to_vec(&kept.await.map_err(|error| failed(error.to_string()))?))
         }
-        NodeRequest::Ping => json(serde_json::to_vec(&Pong { unix_ms: super::unix_ms() })),
+        NodeRequest::Ping => json(serde_json::to_vec(&Pong { unix_ms: unix_ms() })),
         NodeRequest::Group { request } => {
             let request = serde_json::from_value(request)
                 .map_err(|error| failed(format!("{UNKNOWN_REQUEST}: {error}")))?;
@@ -302,7 +303,7 @@ async fn ping(engine: &Engine, node: NodeId) -> LinkFacts {
     let mut best: Option<(u64, i64)> = None;
     let (mut worst, mut broke) = (0, false);
     for _ in 0..PINGS {
-        let (at, sent_unix_ms) = (Instant::now(), super::unix_ms());
+        let (at, sent_unix_ms) = (Instant::now(), unix_ms());
         let pong: Pong = match engine.consensus.ask_node(node, NodeRequest::Ping, PING_LIMIT).await {
             Ok(pong) => pong,
             // The first connection to a node that did not know this one yet ends a second later, whatever is under way.

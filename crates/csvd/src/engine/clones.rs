@@ -2,8 +2,8 @@
 //!
 //! A clone has the node's key, so the other nodes cannot tell the two apart. The clone has to recognize itself.
 
-use super::identity::Identity;
 use super::relocation::Addresses;
+use crate::node::identity::Identity;
 use anyhow::{Result, bail};
 use csv_net::{PeerAddr, Peers, PeersOptions, Secrets, who_is_at};
 use csv_node_tools::address::is_local;

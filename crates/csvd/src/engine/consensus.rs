@@ -4,9 +4,9 @@
 //! one, up to its time limit. An outcome that is not known is reported as such; every command of the engine may be
 //! repeated, because the database refuses what is out of date.
 
-use super::identity::Identity;
-use super::machine::Db;
-use super::{boot_ms, unix_ms};
+use crate::node::clock::{boot_ms, unix_ms};
+use crate::node::db::Db;
+use crate::node::identity::Identity;
 use csv_cluster::clock::ClusterClock;
 use csv_cluster::db::{Applied, Command, Envelope, Refused, Witness, decode_answer, encode_answer};
 use csv_cluster::quorum::VoterId;

@@ -6,7 +6,8 @@
 //! epochs and generations go on far above what it knows (`csv_cluster`, `apply/restore.rs`). So on each LUN one side wins even if the
 //! others were not gone after all. What they have decided and this node has not heard is lost.
 
-use super::identity::{self, Identity};
+use crate::node::clock::unix_ms;
+use crate::node::identity::{self, Identity};
 use anyhow::{Context, Result};
 use csv_cluster::db::Command;
 use csv_raft::RaftNode;
@@ -55,7 +56,7 @@ pub(super) fn carry_out(config: &LocalConfig, identity: &Identity, me: csv_raft:
     }
     let addr = config.addr.map(|addr| std::net::SocketAddr::new(addr, config.cluster_port).to_string());
     let node = RaftNode { name: identity.name.clone(), addr: addr.unwrap_or_default() };
-    let now_unix_ms = super::unix_ms();
+    let now_unix_ms = unix_ms();
     let command = Command::ForceStart { node: identity.node }.by(identity.node, now_unix_ms).encode();
     csv_raft::storage::force::sole_voter(
         &identity::raft_dir(&config.state_dir),

@@ -1,6 +1,7 @@
 //! Events of this node that concern everybody go into the cluster's log; and fences that a coordinator asks for.
 
 use super::Engine;
+use crate::node::clock::unix_ms;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{Command, EventKind, MemberState, NewEvent};
 use csv_types::NodeId;
@@ -130,7 +131,7 @@ impl Engine {
         let mut known = self.forwarded.lock().await;
         let mut forwarded = known.clone();
         let news = self.events.after(forwarded.last);
-        let held_back = forwarded.repeats.due(super::unix_ms());
+        let held_back = forwarded.repeats.due(unix_ms());
         let held_back = held_back.into_iter().map(|event| self.as_new_event(&event)).collect();
         if !self.add_events(held_back).await {
             return;

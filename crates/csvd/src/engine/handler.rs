@@ -1,9 +1,10 @@
 //! What other nodes ask of this one, and the beats that it sends.
 
-use super::contact::vouches;
 use super::local::disk_is_lost;
 use super::witness::node::{WITNESS_NODE, is_witness_node};
-use super::{Engine, boot_ms, check, trust};
+use super::{Engine, check, trust};
+use crate::node::clock::boot_ms;
+use crate::node::contact::vouches;
 use bytes::Bytes;
 use csv_cluster::contact::Standing;
 use csv_cluster::db::Envelope;
@@ -147,7 +148,7 @@ impl Handler for NodeHandler {
         };
         engine.membership_news(&out);
         if !is_late {
-            engine.quorum.hear(&beat);
+            engine.control.quorum.hear(&beat);
             if beat.leader == Some(from.0.into()) && beat.term == engine.consensus.raft().metrics().term {
                 engine.consensus.clock.lock().follow(beat.sent_unix_ms, boot_ms());
             }
@@ -229,7 +230,7 @@ impl BeatSource for Beats {
             }
         });
         Some(Beat {
-            incarnation: engine.incarnation.get(),
+            incarnation: engine.incarnation(),
             sent_unix_ms: engine.consensus.cluster_ms(),
             term: metrics.term,
             leader: metrics.leader,

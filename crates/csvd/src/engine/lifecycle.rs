@@ -1,10 +1,11 @@
 //! Creating a cluster, joining one, letting others join, leaving.
 
 use super::consensus::Failed;
-use super::identity::{self, Identity};
 use super::witness::node;
-use super::{Engine, VOTE_LIMIT, unix_ms};
+use super::{Engine, VOTE_LIMIT};
+use crate::node::clock::unix_ms;
 use crate::node::events::Events;
+use crate::node::identity::{self, Identity};
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{Applied, Command, FEATURE_LEVEL, Init, NewNode, Node, NodeState, Refused, Secrets};
 use csv_net::{
@@ -279,10 +280,10 @@ impl Engine {
         }
         tokio::task::block_in_place(|| super::history::hand_over(self));
         self.hand_vote_over().await?;
-        self.incarnation.make_last();
+        self.control.incarnation.make_last();
         self.groups.stop_all(LIMIT).await;
         self.volumes.stop_all();
-        let incarnation = self.incarnation.get();
+        let incarnation = self.incarnation();
         let reason = "it leaves the cluster".to_owned();
         self.consensus.insist(Command::NodeDown { node, incarnation, reason, planned: true }, LIMIT).await?;
         match self.consensus.insist(Command::NodeEvict { node }, LIMIT).await {
@@ -294,7 +295,7 @@ impl Engine {
 
     /// The others must have a majority without this node before it is gone: of two nodes without a witness one has the only vote.
     async fn hand_vote_over(&self) -> Result<()> {
-        let (node, incarnation) = (self.me(), self.incarnation.get());
+        let (node, incarnation) = (self.me(), self.incarnation());
         self.consensus.insist(Command::NodeLeave { node, incarnation }, LIMIT).await?;
         if !self.is_expendable(LIMIT).await {
             // It stays, so it votes again.

@@ -1,6 +1,6 @@
 //! This node's view of itself: does it hear the majority, is it still the one that the cluster takes for up, what does it
 //! report. When it is cut off it stops its own I/O (agents do that), in bounded time: nobody waits for it longer than
-//! [`Engine::contact_limit`].
+//! [`crate::node::LocalNode::contact_limit`].
 
 use super::Engine;
 use super::agent::Agent;
@@ -63,10 +63,10 @@ impl Engine {
             self.membership_news(&self.detector.step(&Input::Tick { at_ms: self.quorum.now_ms() }));
             self.ask_machines();
             self.look_for_contact();
-            if let Some(mark) = self.quorum.next_mark_to_send() {
+            if let Some(mark) = self.control.quorum.next_mark_to_send() {
                 let (engine, sent_ms) = (self.clone(), self.quorum.now_ms());
                 tokio::spawn(async move {
-                    engine.quorum.mark_sent(mark, sent_ms, engine.consensus.comes_back(mark).await)
+                    engine.control.quorum.mark_sent(mark, sent_ms, engine.consensus.comes_back(mark).await)
                 });
             }
             self.renew_incarnation_aside();
@@ -85,18 +85,13 @@ impl Engine {
                     self.detector.reports.lock().remove(node);
                 }
                 Output::Slept { ms } => {
-                    self.quorum.stalled(self.consensus.next_mark());
+                    self.control.quorum.stalled(self.consensus.next_mark());
                     let text =
                         format!("this node stalled for {ms} ms; the other nodes may have declared it down");
                     self.event("", "slept", text);
                 }
             }
         }
-    }
-
-    /// After how long without a majority this node stops.
-    pub(crate) fn contact_limit(&self) -> Duration {
-        Duration::from_millis(Timers::of(&self.db.read()).self_fence_ms)
     }
 
     /// Does this node do what it has to: look at itself, and do no I/O when it must not? Says why not.
@@ -133,7 +128,7 @@ impl Engine {
         if self.quorum.cut_off().is_some() {
             return;
         }
-        let now = self.incarnation.get();
+        let now = self.incarnation();
         let known = {
             let db = self.db.read();
             db.nodes.get(&self.me()).filter(|node| is_given_up(node, now)).map(|node| node.incarnation)
@@ -143,7 +138,7 @@ impl Engine {
         if !reports.iter().all(|agent| agent.is_quiet()) || !self.groups.is_quiet() {
             return;
         }
-        match self.incarnation.renew(known) {
+        match self.control.incarnation.renew(known) {
             Ok(None) => {}
             Ok(Some(number)) => {
                 let text =
@@ -162,7 +157,7 @@ impl Engine {
         let told = |agent: &Arc<Agent>| Some((agent.volume.name.clone(), agent.first_report()?));
         let seen = self.groups.load.get();
         let report = NodeReport {
-            incarnation: self.incarnation.get(),
+            incarnation: self.incarnation(),
             volumes: agents.iter().filter_map(told).collect(),
             load: seen.cpu_permille / 10,
             cpus: seen.cpus,
@@ -181,15 +176,10 @@ impl Engine {
         self.planning.notify_one();
     }
 
-    /// True if this node has been in contact with a quorum within the limit.
-    pub(crate) fn in_contact(&self) -> bool {
-        self.quorum.has_contact_within(u64::try_from(self.contact_limit().as_millis()).unwrap_or(u64::MAX))
-    }
-
     fn look_for_contact(&self) {
         let (metrics, limit_ms) =
             (self.consensus.raft().metrics(), Timers::of(&self.db.read()).self_fence_ms);
-        let is_awake = self.quorum.check(&metrics, self.incarnation.get());
+        let is_awake = self.control.quorum.check(&metrics, self.incarnation());
         let why = match metrics.role {
             Role::Stopped => Some(match self.consensus.raft().failure() {
                 Some(why) => format!("{}: {why}", ClusterStatus::DATABASE_STOPPED),
@@ -217,7 +207,7 @@ impl Engine {
         if why.is_some() && is_starting && self.quorum.now_ms() <= limit_ms {
             return;
         }
-        let before = self.quorum.set_cut_off(why.clone());
+        let before = self.control.quorum.set_cut_off(why.clone());
         match &why {
             _ if why == before => {}
             // Before the first contact there is no I/O to stop.

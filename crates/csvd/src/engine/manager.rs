@@ -6,6 +6,7 @@ use super::Engine;
 use super::groups::outside;
 use super::lifecycle::new_secrets;
 use super::witness::node;
+use crate::node::clock::{boot_ms, unix_ms};
 use csv_cluster::db::{ClusterDb, Command, EventKind, NewEvent, NodeState, Witness};
 use csv_cluster::failover::{View, plan};
 use csv_cluster::groups::manager::GroupView;
@@ -74,11 +75,11 @@ async fn do_lead(engine: &Engine, quorum_since_ms: u64) {
     let commands = {
         let db = engine.db.read();
         // The clock is locked after the database here too: others ask for the time while they read.
-        engine.consensus.clock.lock().lead(&db, super::unix_ms(), super::boot_ms());
+        engine.consensus.clock.lock().lead(&db, unix_ms(), boot_ms());
         let heartbeats = engine.detector.heartbeats.lock();
         let observer = Observer {
             me: engine.me(),
-            incarnation: engine.incarnation.get(),
+            incarnation: engine.incarnation(),
             now_unix_ms: engine.consensus.cluster_ms(),
         };
         verdicts(&db, &heartbeats, observer)
@@ -93,7 +94,7 @@ async fn do_lead(engine: &Engine, quorum_since_ms: u64) {
         let view = View {
             now_unix_ms: engine.consensus.cluster_ms(),
             me: engine.me(),
-            reports: engine.detector.all_reports(engine.incarnation.get()),
+            reports: engine.detector.all_reports(engine.incarnation()),
         };
         plan(&engine.db.read(), &view)
     };
@@ -127,7 +128,7 @@ async fn do_lead(engine: &Engine, quorum_since_ms: u64) {
 async fn dismiss_nodes(engine: &Engine) {
     let [voters] = &engine.consensus.raft().metrics().voters[..] else { return };
     let (voters, reports) =
-        (voters.iter().copied().map(Voter).collect(), engine.detector.all_reports(engine.incarnation.get()));
+        (voters.iter().copied().map(Voter).collect(), engine.detector.all_reports(engine.incarnation()));
     let now_unix_ms = engine.consensus.cluster_ms();
     let Some(command) = csv_cluster::stop::plan(&engine.db.read(), &reports, &voters, now_unix_ms) else {
         return;
@@ -212,7 +213,7 @@ async fn keep_witness(engine: &Engine, metrics: &Metrics) -> Result<(), String> 
 async fn tell_voters(engine: &Engine, reason: String) {
     let event = NewEvent {
         id: EventKind::VotersChanged.id(),
-        at_unix_ms: super::unix_ms(),
+        at_unix_ms: unix_ms(),
         node: None,
         subject: engine.identity.cluster_name.clone(),
         level: EventKind::VotersChanged.level(),

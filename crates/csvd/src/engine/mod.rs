@@ -20,7 +20,6 @@ pub(crate) mod backup;
 pub(crate) mod check;
 mod clones;
 pub(crate) mod consensus;
-mod contact;
 mod copies;
 mod detector;
 pub(crate) mod fence_test;
@@ -32,17 +31,13 @@ pub(crate) mod handler;
 mod health;
 mod history;
 mod hung_paths;
-pub(crate) mod identity;
-pub(crate) mod incarnation;
 mod last_key;
 pub(crate) mod lifecycle;
 pub(crate) mod local;
 pub(crate) mod luns;
-pub(crate) mod machine;
 pub(crate) mod manager;
 pub(crate) mod networks;
 pub(crate) mod open_files;
-mod quorum_watch;
 mod registrations;
 pub(crate) mod relocation;
 pub(crate) mod removal;
@@ -56,7 +51,12 @@ mod version;
 pub(crate) mod volumes;
 pub(crate) mod witness;
 
+use crate::node::clock::SystemClock;
+use crate::node::db::{Applier, Db};
 use crate::node::events::Events;
+use crate::node::identity::{self, Identity};
+use crate::node::incarnation::Incarnation;
+use crate::node::{LocalNode, NodeControl};
 use crate::san::{iscsi, multipath};
 use anyhow::{Context, Result};
 use consensus::Consensus;
@@ -68,37 +68,18 @@ use csv_types::NodeId;
 use csv_types::config::LocalConfig;
 use detector::FailureDetector;
 use groups::Groups;
-use identity::Identity;
-use incarnation::Incarnation;
-use machine::{Db, Machine};
 use parking_lot::Mutex;
-use quorum_watch::QuorumWatch;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tokio::runtime::Handle as Runtime;
+use std::time::Duration;
 use transport::{LocalVoter, LocalWitness, Net};
 use volumes::Volumes;
 use witness::driver::DiskWitness;
 
 /// For the vote of a node that stops to be taken.
 const VOTE_LIMIT: Duration = Duration::from_secs(5);
-
-/// Milliseconds since the Unix epoch.
-pub(crate) fn unix_ms() -> u64 {
-    let age = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_millis());
-    u64::try_from(age).unwrap_or(u64::MAX)
-}
-
-/// Milliseconds since the machine booted, by a clock that goes on while it is suspended (`CLOCK_BOOTTIME`): the others do not
-/// wait longer for a node that stands still.
-pub(crate) fn boot_ms() -> u64 {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    let (secs, nanos) = (u64::try_from(now.tv_sec).unwrap_or(0), u64::try_from(now.tv_nsec).unwrap_or(0));
-    secs * 1000 + nanos / 1_000_000
-}
 
 fn load_secrets(config: &LocalConfig) -> Result<Arc<Secrets>> {
     let secrets = Secrets::load(&config.secrets_dir);
@@ -108,19 +89,13 @@ fn load_secrets(config: &LocalConfig) -> Result<Arc<Secrets>> {
 }
 
 /// See the module.
-#[derive(Debug)]
 pub(crate) struct Engine {
-    pub(crate) config: LocalConfig,
-    pub(crate) identity: Identity,
-    pub(crate) db: Db,
-    pub(crate) events: Events,
-    pub(crate) incarnation: Incarnation,
+    pub(crate) node: LocalNode,
+    pub(crate) control: NodeControl,
     pub(crate) volumes: Volumes,
     pub(crate) groups: Groups,
-    pub(crate) runtime: Runtime,
     pub(crate) consensus: Consensus,
     pub(crate) detector: FailureDetector,
-    pub(crate) quorum: QuorumWatch,
     secrets: Arc<Secrets>,
     introduced: trust::Introduced,
     /// What csvfs was told last of the nodes and their password. Held while it is written, so that the newest comes last.
@@ -142,10 +117,16 @@ pub(crate) struct Engine {
     doubted: absent::Doubted,
     /// It is being looked whether this node may begin a new life.
     renewing: AtomicBool,
-    /// The engine ends: loops return.
-    stopping: AtomicBool,
 
     server: tokio::sync::Mutex<Option<ServerHandle>>,
+}
+
+impl std::ops::Deref for Engine {
+    type Target = LocalNode;
+
+    fn deref(&self) -> &LocalNode {
+        &self.node
+    }
 }
 
 async fn start_raft(config: &LocalConfig, identity: &Identity, db: &Db, net: Arc<Net>) -> Result<Handle> {
@@ -153,7 +134,7 @@ async fn start_raft(config: &LocalConfig, identity: &Identity, db: &Db, net: Arc
     forced::carry_out(config, identity, me)?;
     let options = Options {
         storage: csv_raft::storage::directory::open(&identity::raft_dir(&config.state_dir), me)?,
-        state_machine: Box::new(Machine(db.clone())),
+        state_machine: Box::new(Applier(db.clone())),
         transport: net,
         timing: Timing::default(),
         snapshots: SnapshotRule::default(),
@@ -192,13 +173,18 @@ impl Engine {
             return Err(error);
         }
         *own.lock() = Some(raft.clone());
+        let (node, control) = LocalNode::new(
+            config.clone(),
+            identity.clone(),
+            db.clone(),
+            events.clone(),
+            Arc::new(SystemClock),
+        )?;
         let engine = Arc::new(Engine {
-            incarnation: Incarnation::load(&config.run_dir)?,
             volumes: Volumes::new(&config),
             groups: Groups::new(),
             consensus: Consensus::new(&identity, db.clone(), raft, peers),
             detector: FailureDetector::new(identity.node),
-            quorum: QuorumWatch::new(),
             forwarded: tokio::sync::Mutex::new(forward::Forwarded::up_to(events.set_node(identity.node))),
             planning: tokio::sync::Notify::new(),
 
@@ -207,14 +193,10 @@ impl Engine {
             address_advice: networks::AddressAdvice::default(),
             doubted: absent::Doubted::default(),
             renewing: AtomicBool::new(false),
-            stopping: AtomicBool::new(false),
 
             server: tokio::sync::Mutex::new(None),
-            runtime: Runtime::current(),
-            config,
-            identity,
-            db,
-            events,
+            node: node.clone(),
+            control,
             secrets,
             introduced: trust::Introduced::default(),
             shared: Mutex::default(),
@@ -277,11 +259,6 @@ impl Engine {
         Ok(SocketAddr::new(addr, self.config.cluster_port))
     }
 
-    /// This node.
-    pub(crate) fn me(&self) -> NodeId {
-        self.identity.node
-    }
-
     /// Looks at something in a thread of its own. `look` says how long until the next time, and `None` when the engine is gone,
     /// which the thread does not keep.
     pub(crate) fn repeat(
@@ -298,11 +275,6 @@ impl Engine {
         if let Err(error) = started {
             tracing::error!(%error, name, "cannot start a thread; its work will not be done");
         }
-    }
-
-    /// A local event, for this node's log.
-    pub(crate) fn event(&self, subject: &str, kind: &str, message: String) {
-        self.events.add(subject, kind, message);
     }
 
     /// Where every node is.
@@ -407,17 +379,6 @@ impl Engine {
         });
     }
 
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::Acquire)
-    }
-
-    /// Is this node up, in the incarnation that it has now?
-    pub(crate) fn is_up(&self) -> bool {
-        let incarnation = self.incarnation.get();
-        let db = self.db.read();
-        db.nodes.get(&self.me()).is_some_and(|node| node.stands_as(incarnation))
-    }
-
     /// Since when this node's copy of the database may be behind (Unix ms), if it reaches no majority.
     pub(crate) fn stale_since_unix_ms(&self) -> Option<u64> {
         self.quorum.cut_off().filter(|_| !self.quorum.is_starting())?;
@@ -462,16 +423,6 @@ impl Engine {
         self.db.read().volumes.get(name).map_or(csv_types::VolumeId(uuid::Uuid::nil()), |volume| volume.id)
     }
 
-    /// Volumes that this node may write, with generation and key.
-    pub(crate) fn memberships(&self) -> Vec<(String, u32, u64)> {
-        let db = self.db.read();
-        let of = |volume: &csv_cluster::db::Volume| {
-            let member = volume.admitted(self.me())?;
-            Some((volume.name.clone(), member.generation, db.key_of(volume, self.me())?))
-        };
-        db.volumes.values().filter_map(of).collect()
-    }
-
     /// Waits until the others have a majority without this node and the witness that runs on it. Not for ever.
     async fn is_expendable(&self, limit: Duration) -> bool {
         let witness = self.witness.lock().is_some();
@@ -484,7 +435,7 @@ impl Engine {
 
     /// Ends everything; the engine is of no use afterwards.
     pub(crate) async fn shutdown(&self) {
-        self.stopping.store(true, Ordering::Release);
+        self.control.stopping.store(true, Ordering::Release);
         self.volumes.wake_all();
         self.consensus.peers().stop_beats();
         self.disk_witness.stop().await;
@@ -533,12 +484,6 @@ fn is_expendable(node: NodeId, witness: bool, voters: &[BTreeSet<u64>]) -> bool 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_clock_goes_on() {
-        let before = boot_ms();
-        assert!(before > 0 && boot_ms() >= before);
-    }
 
     #[test]
     fn a_node_goes_when_the_others_have_a_majority_without_it() {

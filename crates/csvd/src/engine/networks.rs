@@ -235,11 +235,6 @@ impl Engine {
         nodes.map(|node| NodeConfig { name: node.name.clone(), id: node.id, addr: addr(node) }).collect()
     }
 
-    /// Where this node is to be reached.
-    pub(crate) fn own_addresses(&self, db: &ClusterDb) -> Vec<IpAddr> {
-        Networks::of(db).addresses(self.me())
-    }
-
     /// Where this node takes what is moved to it from another one.
     pub(crate) fn addr_for_moves(&self, from: Option<NodeId>) -> Option<IpAddr> {
         let networks = Networks::of(&self.db.read());

@@ -18,7 +18,7 @@ const LINGER: Duration = Duration::from_secs(3);
 pub(crate) fn is_ordered(engine: &Engine) -> bool {
     let is_due = |node: &Node| node.stops_with_all || node.stop_stage != StopStage::Working;
     let db = engine.db.read();
-    db.nodes.get(&engine.me()).is_some_and(|node| node.stands_as(engine.incarnation.get()) && is_due(node))
+    db.nodes.get(&engine.me()).is_some_and(|node| node.stands_as(engine.incarnation()) && is_due(node))
 }
 
 /// Returns false if the stop has given up waiting.
@@ -27,7 +27,7 @@ async fn drive(engine: &Engine, half: fn(&mut Stop, &ClusterDb, Local) -> Next) 
     loop {
         let local = Local {
             me: engine.me(),
-            incarnation: engine.incarnation.get(),
+            incarnation: engine.incarnation(),
             has_quorum: engine.quorum.cut_off().is_none(),
             has_resources: engine.groups.has_resources(),
             now_ms: engine.quorum.now_ms(),
@@ -81,7 +81,7 @@ pub(crate) async fn say_goodbye(engine: &Engine, to_fence: &[String]) {
     if !engine.is_up() {
         return;
     }
-    let (node, incarnation) = (engine.me(), engine.incarnation.get());
+    let (node, incarnation) = (engine.me(), engine.incarnation());
     let withdrawals = engine.give_keys_back(to_fence, Reservation::Stays).into_iter();
     let commands = withdrawals
         .map(|(name, generation)| Command::VolumeWithdraw { name, node, incarnation, generation })

@@ -1,6 +1,7 @@
 //! The disk that holds this node's database: its free space, and telling the cluster when it has failed.
 
 use super::Engine;
+use crate::node::clock::unix_ms;
 use csv_cluster::db::{Command, EventKind, NewEvent};
 use csv_cluster::failover::DiskSpace;
 use csv_raft::Stop;
@@ -26,7 +27,7 @@ pub(super) async fn announce_failure(engine: Arc<Engine>) {
     let reason = format!("its database has stopped: {why}");
     let event = NewEvent {
         id: EventKind::SelfFenced.id(),
-        at_unix_ms: super::unix_ms(),
+        at_unix_ms: unix_ms(),
         node: Some(node),
         level: EventKind::SelfFenced.level(),
         message: format!(
@@ -35,7 +36,7 @@ pub(super) async fn announce_failure(engine: Arc<Engine>) {
         subject: name,
     };
     // The leader may have declared the node down already, and then keeps its own reason.
-    let down = Command::NodeDown { node, incarnation: engine.incarnation.get(), reason, planned: false };
+    let down = Command::NodeDown { node, incarnation: engine.incarnation(), reason, planned: false };
     for command in [down, Command::EventAdd { events: vec![event] }] {
         for _ in 0..ATTEMPTS_MAX {
             match engine.consensus.propose_by_any(command.clone(), PROPOSE_LIMIT).await {

@@ -5,7 +5,7 @@
 //! would tell it who calls. So it asks the nodes that it does know. An evicted node has a number that is past,
 //! and is not asked about.
 
-use super::identity::Member;
+use crate::node::identity::Member;
 use csv_cluster::db::ClusterDb;
 use csv_cluster::networks::Networks;
 use csv_net::{Peer, PeerAddr, Peers};

@@ -7,8 +7,9 @@
 use super::agent::{Agent, mark_key};
 use super::arrivals::Arrivals;
 use super::luns::Looker;
-use super::{Engine, boot_ms, removal};
+use super::{Engine, removal};
 use crate::directories::{Directories, Plan};
+use crate::node::clock::boot_ms;
 use crate::supervisor::unresponsive::MustStop;
 use crate::supervisor::{Order, Supervisor, VolumePaths};
 use anyhow::{Context, Result};
@@ -275,7 +276,7 @@ fn must_stop(engine: &Arc<Engine>, name: &str) -> MustStop {
             return Some(why);
         }
         let path = engine.volumes.find(&name).is_some_and(|agent| agent.device.is_some());
-        dispossessed(&engine.db.read(), engine.me(), engine.incarnation.get(), &name, path)
+        dispossessed(&engine.db.read(), engine.me(), engine.incarnation(), &name, path)
     })
 }
 
@@ -307,7 +308,7 @@ fn render(db: &ClusterDb, engine: &Engine) -> Config {
             smb_encrypt: settings.smb_encrypt,
             smb_workers: usize::try_from(settings.smb_workers).unwrap_or(8),
         },
-        local: engine.config.clone(),
+        local: LocalConfig::clone(&engine.config),
         nodes: engine.node_configs(db),
         volumes: db
             .volumes

@@ -5,6 +5,7 @@
 //! ring is filled from the files at start. If the file cannot be written, the event stays in memory and the
 //! failure is logged: events never stop the daemon, nor does a slow disk ([`csv_sys::events`]).
 
+use super::clock::unix_ms;
 use csv_sys::events::{EventFile, moved_away};
 use csv_types::NodeId;
 use csv_types::admin::Event;
@@ -14,7 +15,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 /// Events kept in memory and given out.
 const EVENTS_MAX: usize = 4096;
@@ -110,10 +111,9 @@ impl EventLog {
     /// An event of csvd itself.
     fn add(&mut self, volume: &str, kind: &str, message: String) {
         tracing::info!(volume, kind, "{}", csv_types::input::one_line(&message));
-        let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis());
         let event = Event {
             seq: 0,
-            unix_ms: u64::try_from(unix_ms).unwrap_or(u64::MAX),
+            unix_ms: unix_ms(),
             node: self.node,
             volume: volume.to_owned(),
             kind: kind.to_owned(),

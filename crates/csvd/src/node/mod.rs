@@ -1,3 +1,126 @@
-//! What this node knows about itself and its cluster.
+//! What this node knows about itself and its cluster. Every other part builds on this folder.
 
+pub(crate) mod clock;
+pub(crate) mod contact;
+pub(crate) mod db;
 pub(crate) mod events;
+pub(crate) mod identity;
+pub(crate) mod incarnation;
+pub(crate) mod quorum;
+
+use clock::Clock;
+use csv_cluster::db::ClusterDb;
+use csv_cluster::networks::Networks;
+use csv_cluster::timers::Timers;
+use csv_types::NodeId;
+use csv_types::config::LocalConfig;
+use db::Db;
+use events::Events;
+use identity::Identity;
+use incarnation::Incarnation;
+use quorum::{QuorumWatch, QuorumWriter};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// This node, for reading: its settings, its copy of the database, and whether it may act. A part can change nothing through it,
+/// except to add events.
+#[derive(Debug, Clone)]
+pub(crate) struct LocalNode {
+    pub(crate) config: Arc<LocalConfig>,
+    pub(crate) identity: Arc<Identity>,
+    pub(crate) db: Db,
+    pub(crate) events: Events,
+    pub(crate) quorum: QuorumWatch,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) runtime: tokio::runtime::Handle,
+    incarnation: Arc<Incarnation>,
+    stopping: Arc<AtomicBool>,
+}
+
+/// The means to change what a [`LocalNode`] shows. Each goes to the part that decides on it.
+#[derive(Debug)]
+pub(crate) struct NodeControl {
+    pub(crate) quorum: QuorumWriter,
+    pub(crate) incarnation: Arc<Incarnation>,
+    /// Makes all loops return.
+    pub(crate) stopping: Arc<AtomicBool>,
+}
+
+impl LocalNode {
+    /// Must be called in a tokio runtime.
+    pub(crate) fn new(
+        config: LocalConfig,
+        identity: Identity,
+        db: Db,
+        events: Events,
+        clock: Arc<dyn Clock>,
+    ) -> anyhow::Result<(LocalNode, NodeControl)> {
+        let incarnation = Arc::new(Incarnation::load(&config.run_dir)?);
+        let control =
+            NodeControl { quorum: QuorumWriter::new(clock.clone()), incarnation, stopping: Arc::default() };
+        let node = LocalNode {
+            config: Arc::new(config),
+            identity: Arc::new(identity),
+            db,
+            events,
+            quorum: control.quorum.0.clone(),
+            clock,
+            runtime: tokio::runtime::Handle::current(),
+            incarnation: control.incarnation.clone(),
+            stopping: control.stopping.clone(),
+        };
+        Ok((node, control))
+    }
+
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.incarnation.get()
+    }
+
+    /// This node.
+    pub(crate) fn me(&self) -> NodeId {
+        self.identity.node
+    }
+
+    /// A local event, for this node's log.
+    pub(crate) fn event(&self, subject: &str, kind: &str, message: String) {
+        self.events.add(subject, kind, message);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
+    }
+
+    /// Is this node up, in the incarnation that it has now?
+    pub(crate) fn is_up(&self) -> bool {
+        let incarnation = self.incarnation();
+        let db = self.db.read();
+        db.nodes.get(&self.me()).is_some_and(|node| node.stands_as(incarnation))
+    }
+
+    /// Volumes that this node may write, with generation and key.
+    pub(crate) fn memberships(&self) -> Vec<(String, u32, u64)> {
+        let db = self.db.read();
+        let of = |volume: &csv_cluster::db::Volume| {
+            let member = volume.admitted(self.me())?;
+            Some((volume.name.clone(), member.generation, db.key_of(volume, self.me())?))
+        };
+        db.volumes.values().filter_map(of).collect()
+    }
+
+    /// After how long without a majority this node stops.
+    pub(crate) fn contact_limit(&self) -> Duration {
+        Duration::from_millis(Timers::of(&self.db.read()).self_fence_ms)
+    }
+
+    /// True if this node has been in contact with a quorum within the limit.
+    pub(crate) fn in_contact(&self) -> bool {
+        self.quorum.has_contact_within(u64::try_from(self.contact_limit().as_millis()).unwrap_or(u64::MAX))
+    }
+
+    /// Where this node is to be reached.
+    pub(crate) fn own_addresses(&self, db: &ClusterDb) -> Vec<IpAddr> {
+        Networks::of(db).addresses(self.me())
+    }
+}

@@ -293,9 +293,10 @@ fn with_files(engine: &Engine) -> Vec<(String, Vec<Checkpoint>, Ownership)> {
     }
     let db = engine.db.read();
     let here = |resource: &Resource| {
-        let group = db.groups.get(&resource.group).filter(|group| {
-            group.owner == Some(engine.me()) && group.incarnation == engine.incarnation.get()
-        })?;
+        let group = db
+            .groups
+            .get(&resource.group)
+            .filter(|group| group.owner == Some(engine.me()) && group.incarnation == engine.incarnation())?;
         let files = of_resource(engine, &db, resource);
         if resource.status.state != ResourceState::Online || files.is_empty() {
             return None;

@@ -5,7 +5,8 @@ use super::incoming::Incoming;
 use super::needs::{Needs, has_same_files};
 use super::spec::{node_info, resources_of, spec_of};
 use super::{Asker, Doing, Local, News, Told, What, checkpoints};
-use crate::engine::{Engine, unix_ms};
+use crate::engine::Engine;
+use crate::node::clock::{boot_ms, unix_ms};
 use csv_cluster::db::{EventKind, Group, GroupState};
 use csv_cluster::groups::leftovers::Leftovers;
 use csv_cluster::groups::local::{Config, Effect, Input, LocalGroup, Now, Outcome, Wait, Waits};
@@ -73,7 +74,6 @@ enum Standing {
 }
 
 /// See the module.
-#[derive(Debug)]
 pub(super) struct Driver {
     pub(super) engine: Arc<Engine>,
     heard: Receiver<News>,
@@ -155,7 +155,7 @@ impl Driver {
     }
 
     pub(super) fn now() -> Now {
-        Now { now_ms: crate::engine::boot_ms(), at_unix_ms: unix_ms() }
+        Now { now_ms: boot_ms(), at_unix_ms: unix_ms() }
     }
 
     fn wait(&self) -> Duration {
@@ -439,7 +439,7 @@ impl Driver {
 
     /// Groups that this node owns, by the database.
     fn mine(&self) -> BTreeMap<String, Config> {
-        let (me, incarnation) = (self.engine.me(), self.engine.incarnation.get());
+        let (me, incarnation) = (self.engine.me(), self.engine.incarnation());
         let db = self.engine.db.read();
         let own = |group: &&Group| {
             group.owner == Some(me) && group.incarnation == incarnation && group.state.owned()

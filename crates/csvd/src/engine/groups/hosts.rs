@@ -7,6 +7,7 @@
 //! is started only when the former's process is gone, so that two never look after the same thing.
 
 use super::{Asker, News};
+use crate::node::clock::boot_ms;
 use csv_resource_host::api::{NodeInfo, Spec};
 use csv_resource_host::client::{ClientError, Host, HostEvent};
 use csv_resource_host::protocol::{Entry, HostState, Outcome, ToHost};
@@ -297,11 +298,7 @@ impl Hosts {
 
     /// Everything may stay online for so long from now on.
     pub(super) fn lease(&mut self, for_ms: u64) {
-        let lease = ToHost::Lease {
-            for_ms,
-            at_boot_ms: Some(crate::engine::boot_ms()),
-            pause: self.pausable.clone(),
-        };
+        let lease = ToHost::Lease { for_ms, at_boot_ms: Some(boot_ms()), pause: self.pausable.clone() };
         // With an expired lease, a host that was slow to start could not adopt its resources.
         for link in self.links.values_mut() {
             if let State::Starting(queue) = &mut link.state
@@ -364,7 +361,7 @@ impl Hosts {
                     id,
                     ToHost::Lease {
                         for_ms: lease_ms,
-                        at_boot_ms: Some(crate::engine::boot_ms()),
+                        at_boot_ms: Some(boot_ms()),
                         pause: self.pausable.clone(),
                     },
                 );

@@ -104,7 +104,7 @@ impl Driver {
 
     /// The groups that were handed over to an earlier incarnation of this node before it could resume their guests.
     pub(super) fn arrived_groups(&self) -> Vec<(String, u64)> {
-        let (db, incarnation) = (self.engine.db.read(), self.engine.incarnation.get());
+        let (db, incarnation) = (self.engine.db.read(), self.engine.incarnation());
         let waits = |(name, incoming): &(&String, &Incoming)| {
             has_come(&db, name, incoming.generation, self.engine.me())
                 && db

@@ -1,6 +1,7 @@
 //! How busy this machine is, for its report: placement and balancing go by it.
 
-use crate::engine::{Engine, system_disk, unix_ms};
+use crate::engine::{Engine, system_disk};
+use crate::node::clock::unix_ms;
 use csv_cluster::failover::DiskSpace;
 use parking_lot::Mutex;
 use std::fs;

@@ -12,7 +12,7 @@
 //! teller what the driver sees with what the database says. A lost answer or a crash is made up for in the next round.
 //!
 //! * **Lease.** Hosts keep what they have online only while this node is in contact with the majority, up to the same moment at
-//!   which csvfs stops its I/O ([`Engine::contact_limit`]).
+//!   which csvfs stops its I/O ([`crate::node::LocalNode::contact_limit`]).
 //! * **A csvd that starts** finds hosts and what they have, and acts only when its database has everything that was
 //!   decided until then: what an old one says would start what runs elsewhere by now.
 //! * **What nobody owns here is ended**: resources that are open in a host, or that a host has left a note of, and whose

@@ -1,8 +1,9 @@
 //! What is asked of groups from outside the driver: by csvctl, and by a csvd that begins a new life.
 
-use super::migrate::GroupRequest;
-use super::{migrate, properties};
-use crate::engine::{Engine, unix_ms};
+use super::migrate::{self, GroupRequest};
+use super::properties;
+use crate::engine::Engine;
+use crate::node::clock::unix_ms;
 use anyhow::{Context, Result, anyhow};
 use csv_cluster::groups::balance::{Trigger, balance};
 use csv_cluster::groups::manager::GroupView;
@@ -31,7 +32,7 @@ pub(crate) fn group_view(engine: &Engine) -> GroupView {
         wall_unix_ms: unix_ms(),
         utc_offset_min: offset_s / 60,
         me: engine.me(),
-        reports: engine.detector.all_reports(engine.incarnation.get()),
+        reports: engine.detector.all_reports(engine.incarnation()),
         quorum_age_ms: Some(engine.quorum.quorum_age_ms()),
         alone_ms: engine.disk_witness.alone_ms(),
         led_ms: None,

@@ -14,8 +14,9 @@
 
 use super::effects::Running;
 use super::lun::{WitnessLun, is_witness};
+use crate::engine::Engine;
 use crate::engine::volumes::NOT_SHARED;
-use crate::engine::{Engine, boot_ms};
+use crate::node::clock::boot_ms;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::Witness as Config;
 use csv_cluster::quorum::VoterId as Voter;

@@ -9,11 +9,12 @@
 
 use super::setup;
 use super::voter::WitnessVoter;
-use crate::engine::identity::{self, Identity};
+use crate::engine::Engine;
 use crate::engine::lifecycle::{LIMIT, ask_to_join};
 use crate::engine::transport::{LocalVoter, LocalWitness, Net};
 use crate::engine::trust::{self, Introduced};
-use crate::engine::{Engine, unix_ms};
+use crate::node::clock::unix_ms;
+use crate::node::identity::{self, Identity};
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use csv_cluster::db::{ClusterDb, Command, Witness};

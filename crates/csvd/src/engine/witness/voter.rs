@@ -9,7 +9,7 @@
 //! that node cannot be elected. So a witness that has heard no leader for [`LEADERLESS`] stands for election, gives a node
 //! that has caught up the lead, and stands back again.
 
-use crate::engine::machine::{Db, Machine};
+use crate::node::db::{Applier, Db};
 use csv_cluster::db::ClusterDb;
 use csv_cluster::quorum::VoterId as Voter;
 use csv_cluster::timers::WITNESS_LEADERLESS_MS;
@@ -58,7 +58,7 @@ impl WitnessVoter {
         let db = Db::new();
         let handle = Handle::start(Options {
             storage,
-            state_machine: Box::new(Machine(db.clone())),
+            state_machine: Box::new(Applier(db.clone())),
             transport,
             timing: Timing::default(),
             snapshots: SnapshotRule::default(),

@@ -49,9 +49,9 @@ impl Db {
 
 /// What Raft drives.
 #[derive(Debug)]
-pub(crate) struct Machine(pub(crate) Db);
+pub(crate) struct Applier(pub(crate) Db);
 
-impl StateMachine for Machine {
+impl StateMachine for Applier {
     fn apply(&mut self, index: u64, command: &[u8]) -> Vec<u8> {
         let envelope = match Envelope::decode(command) {
             Ok(envelope) => envelope,
@@ -85,7 +85,7 @@ mod tests {
     fn a_reader_may_read_again_while_a_command_waits_for_him() {
         let db = Db::new();
         let first = db.read();
-        let mut machine = Machine(db.clone());
+        let mut machine = Applier(db.clone());
         let snapshot = first.encode_snapshot();
         let command = std::thread::spawn(move || machine.restore(&snapshot));
         while db.inner.try_read().is_some() {

@@ -2,6 +2,7 @@
 //! the former life can write a LUN any more (see `csv_cluster::db::node`). It is kept in `<run_dir>`, which is lost at
 //! boot, so that a csvd that starts again and finds its csvfs processes running goes on in the same life.
 
+use super::clock::unix_ms;
 use anyhow::{Context, Result};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -49,7 +50,7 @@ impl Incarnation {
     /// Everything of this incarnation has ended, so the next csvd starts a new one even without a reboot. It would otherwise find itself
     /// stopping in a database that has missed the goodbye.
     pub(crate) fn retire(&self) -> Result<()> {
-        self.store(super::unix_ms().max(self.get() + 1))
+        self.store(unix_ms().max(self.get() + 1))
     }
 
     fn store(&self, number: u64) -> Result<()> {
@@ -63,7 +64,7 @@ impl Incarnation {
             return Ok(None);
         }
         // The clock may have been set back; the database refuses a number that does not grow.
-        let next = super::unix_ms().max(known + 1).max(self.get() + 1);
+        let next = unix_ms().max(known + 1).max(self.get() + 1);
         self.store(next)?;
         self.number.store(next, Ordering::Release);
         Ok(Some(next))

@@ -1,17 +1,23 @@
 //! Whether this node has quorum, and since when. [`super::contact`] says what counts as contact.
 
-use super::boot_ms;
+use super::clock::Clock;
 use super::contact::{Confirmed, Slept};
 use csv_net::Beat;
 use csv_raft::Metrics;
 use parking_lot::Mutex;
+use std::sync::Arc;
 
-/// No other lock is taken under this one's, so callers may hold the database's.
-#[derive(Debug)]
+/// Reads the state. No other lock is taken under its lock, so callers may hold the database's.
+#[derive(Debug, Clone)]
 pub(crate) struct QuorumWatch {
+    clock: Arc<dyn Clock>,
     started_ms: u64,
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
 }
+
+/// Changes the state that a [`QuorumWatch`] reads.
+#[derive(Debug, Clone)]
+pub(crate) struct QuorumWriter(pub(super) QuorumWatch);
 
 /// Times are those of [`QuorumWatch::now_ms`].
 #[derive(Debug, Default)]
@@ -26,14 +32,9 @@ struct State {
 }
 
 impl QuorumWatch {
-    pub(super) fn new() -> QuorumWatch {
-        let state = State { cut_off: Some("this node has just started".into()), ..State::default() };
-        QuorumWatch { started_ms: boot_ms(), state: Mutex::new(state) }
-    }
-
     /// Milliseconds since the engine was started, including any suspension of the host.
     pub(crate) fn now_ms(&self) -> u64 {
-        boot_ms().saturating_sub(self.started_ms)
+        self.clock.boot_ms().saturating_sub(self.started_ms)
     }
 
     /// Why this node must do no I/O, if so.
@@ -51,11 +52,11 @@ impl QuorumWatch {
     }
 
     /// The last contact, in milliseconds since the host has booted.
-    pub(super) fn last_contact_since_boot(&self) -> Option<u64> {
+    pub(crate) fn last_contact_since_boot(&self) -> Option<u64> {
         self.last_contact().map(|at_ms| at_ms + self.started_ms)
     }
 
-    pub(super) fn has_contact_within(&self, limit_ms: u64) -> bool {
+    pub(crate) fn has_contact_within(&self, limit_ms: u64) -> bool {
         self.last_contact().is_some_and(|at_ms| self.now_ms().saturating_sub(at_ms) <= limit_ms)
     }
 
@@ -66,7 +67,7 @@ impl QuorumWatch {
     }
 
     /// How long this node has been obliged to do no I/O.
-    pub(super) fn cut_off_for_ms(&self) -> u64 {
+    pub(crate) fn cut_off_for_ms(&self) -> u64 {
         let state = self.state.lock();
         if state.has_started && state.cut_off.is_some() {
             self.now_ms().saturating_sub(state.changed_at_ms)
@@ -75,50 +76,58 @@ impl QuorumWatch {
         }
     }
 
-    /// The time since the last [`QuorumWatch::check`].
-    pub(super) fn unchecked_for_ms(&self) -> u64 {
+    /// The time since the last [`QuorumWriter::check`].
+    pub(crate) fn unchecked_for_ms(&self) -> u64 {
         self.now_ms().saturating_sub(self.state.lock().checked_at_ms)
     }
+}
 
-    pub(super) fn hear(&self, beat: &Beat) {
-        self.state.lock().confirmed.hear(beat);
+impl QuorumWriter {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> QuorumWriter {
+        let state = State { cut_off: Some("this node has just started".into()), ..State::default() };
+        QuorumWriter(QuorumWatch { started_ms: clock.boot_ms(), clock, state: Arc::new(Mutex::new(state)) })
+    }
+
+    pub(crate) fn hear(&self, beat: &Beat) {
+        self.0.state.lock().confirmed.hear(beat);
     }
 
     /// This node has stalled. No contact counts until `mark` has come back from the cluster.
-    pub(super) fn stalled(&self, mark: u64) {
-        self.state.lock().slept.begin(mark);
+    pub(crate) fn stalled(&self, mark: u64) {
+        self.0.state.lock().slept.begin(mark);
     }
 
     /// The mark to send, unless it is being sent.
-    pub(super) fn next_mark_to_send(&self) -> Option<u64> {
-        self.state.lock().slept.next_to_ask()
+    pub(crate) fn next_mark_to_send(&self) -> Option<u64> {
+        self.0.state.lock().slept.next_to_ask()
     }
 
-    pub(super) fn mark_sent(&self, mark: u64, sent_ms: u64, has_come_back: bool) {
-        let state = &mut *self.state.lock();
+    pub(crate) fn mark_sent(&self, mark: u64, sent_ms: u64, has_come_back: bool) {
+        let state = &mut *self.0.state.lock();
         if state.slept.asked(mark, has_come_back) {
             state.contact_ms = state.contact_ms.max(Some(sent_ms));
         }
     }
 
     /// Records the latest contact. Returns false if a stall keeps any from counting.
-    pub(super) fn check(&self, metrics: &Metrics, incarnation: u64) -> bool {
-        let state = &mut *self.state.lock();
-        state.checked_at_ms = self.now_ms();
+    pub(crate) fn check(&self, metrics: &Metrics, incarnation: u64) -> bool {
+        let state = &mut *self.0.state.lock();
+        state.checked_at_ms = self.0.now_ms();
         let is_awake = !state.slept.is_unconfirmed();
-        let newest_ms = state.confirmed.contact_ms(metrics, incarnation, boot_ms()).filter(|_| is_awake);
+        let newest_ms =
+            state.confirmed.contact_ms(metrics, incarnation, self.0.clock.boot_ms()).filter(|_| is_awake);
         // Contact from before this csvd started does not count.
         state.contact_ms =
-            state.contact_ms.max(newest_ms.and_then(|at_ms| at_ms.checked_sub(self.started_ms)));
+            state.contact_ms.max(newest_ms.and_then(|at_ms| at_ms.checked_sub(self.0.started_ms)));
         is_awake
     }
 
     /// Ends the start, records why this node must do no I/O, and returns the previous reason.
-    pub(super) fn set_cut_off(&self, why: Option<String>) -> Option<String> {
-        let state = &mut *self.state.lock();
+    pub(crate) fn set_cut_off(&self, why: Option<String>) -> Option<String> {
+        let state = &mut *self.0.state.lock();
         state.has_started = true;
         if state.cut_off != why {
-            state.changed_at_ms = self.now_ms();
+            state.changed_at_ms = self.0.now_ms();
         }
         std::mem::replace(&mut state.cut_off, why)
     }
@@ -127,16 +136,19 @@ impl QuorumWatch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::contact::tests::metrics;
+    use crate::node::contact::tests::metrics;
 
     #[test]
     fn after_a_stall_only_a_mark_that_comes_back_counts_as_contact() {
-        let (watch, leader) =
-            (QuorumWatch::new(), Metrics { quorum_age_ms: Some(0), ..metrics(csv_raft::Role::Leader, 1) });
-        watch.stalled(5);
-        assert!(!watch.check(&leader, 1) && watch.last_contact().is_none());
-        watch.mark_sent(watch.next_mark_to_send().unwrap(), 0, true);
-        assert!(watch.check(&leader, 1) && watch.has_contact_within(u64::MAX) && watch.is_starting());
-        assert!(watch.set_cut_off(None).is_some() && !watch.is_starting() && watch.cut_off().is_none());
+        let (writer, leader) = (
+            QuorumWriter::new(Arc::new(crate::node::clock::SystemClock)),
+            Metrics { quorum_age_ms: Some(0), ..metrics(csv_raft::Role::Leader, 1) },
+        );
+        let watch = &writer.0;
+        writer.stalled(5);
+        assert!(!writer.check(&leader, 1) && watch.last_contact().is_none());
+        writer.mark_sent(writer.next_mark_to_send().unwrap(), 0, true);
+        assert!(writer.check(&leader, 1) && watch.has_contact_within(u64::MAX) && watch.is_starting());
+        assert!(writer.set_cut_off(None).is_some() && !watch.is_starting() && watch.cut_off().is_none());
     }
 }
