@@ -33,7 +33,7 @@ impl Engine {
     /// Asks the machines of all nodes whose beats stay away, each once at a time.
     pub(super) fn ask_machines(self: &Arc<Self>) {
         let wait_ms = self.db.read().settings.contact_limit_ms();
-        for node in self.detector.heartbeats.lock().doubtful(wait_ms) {
+        for node in self.detector.query(|heartbeats| heartbeats.doubtful(wait_ms)) {
             if self.doubted.0.lock().insert(node) {
                 tokio::spawn(self.clone().ask_machine(node));
             }

@@ -222,12 +222,7 @@ impl Agent {
     fn proves_path(&self, engine: &Engine) -> bool {
         let volume = engine.db.read().volumes.get(&self.volume.name).map(|volume| (volume.id, volume.owner));
         let (Some((id, Some(owner))), Some(device)) = (volume, &self.device) else { return false };
-        let path = engine
-            .detector
-            .reports
-            .lock()
-            .get(&owner)
-            .and_then(|report| Some(report.volumes.get(&self.volume.name)?.path));
+        let path = engine.reports.volume(owner, &self.volume.name).map(|report| report.path);
         path.is_some_and(|path| path != PathState::Good)
             && engine.volumes.looker.carries_within(device, id, PROOF_LIMIT)
     }
@@ -916,7 +911,7 @@ impl Agent {
     /// The coordinator here need not wait for a csvfs that hangs, by the word of its csvd.
     fn tell_hung(&self, engine: &Engine, memory: &mut Memory, status: Option<&RoleStatus>) {
         let Some(RoleKind::Owner { epoch }) = status.map(|status| status.role) else { return };
-        let now = (epoch, engine.detector.hung_nodes(&self.volume.name));
+        let now = (epoch, engine.reports.hung_nodes(&self.volume.name));
         if memory.told_hung != now && self.order(RoleOrder::Hung { epoch, nodes: now.1.clone() }).is_ok() {
             memory.told_hung = now;
         }

@@ -73,7 +73,7 @@ impl Engine {
             let node = db.nodes.get(&owner).filter(|node| node.state == NodeState::Up)?;
             (owner, node.name.clone())
         };
-        (!self.detector.reports.lock().contains_key(&owner)).then_some(name)
+        (!self.reports.has(owner)).then_some(name)
     }
 
     /// The command that notes how far the volume has come; `None` when more is noted already.
@@ -85,8 +85,7 @@ impl Engine {
     fn known_sign(&self, volume: &Volume) -> Option<LifeSign> {
         let noted = noted_sign(&self.db.read(), &volume.name);
         let owner = volume.owner.filter(|owner| *owner != self.me());
-        let reports = self.detector.reports.lock();
-        let told = owner.and_then(|owner| reports.get(&owner)?.volumes.get(&volume.name)?.life_sign);
+        let told = owner.and_then(|owner| self.reports.volume(owner, &volume.name)?.life_sign);
         noted.max(told.filter(|sign| sign.epoch == volume.epoch))
     }
 

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use csv_cluster::contact::Standing;
 use csv_cluster::db::Envelope;
 use csv_cluster::failover::NodeReport;
-use csv_cluster::membership::Input;
 use csv_cluster::quorum::VoterId as Voter;
 use csv_net::{
     Beat, BeatSource, CallError, Handler, JoinGrant, Joining, Peer, ProposeRefusal, Proposed, RaftCall,
@@ -69,20 +68,16 @@ impl Beats {
 
     /// This node's report, if there is news for that one.
     fn report(&self, peer: NodeId, leads: bool, first: bool) -> Option<Bytes> {
-        let is_wanted = self.engine.detector.reports_wanted.lock().remove(&peer);
-        let (own, now_ms) = (self.engine.detector.own_report.lock(), boot_ms());
-        if own.number == 0 {
-            // Nothing is known yet.
-            return None;
-        }
-        let again_ms = if leads || own.report.owns_any() { DETAILS_AGAIN_MS } else { REPORT_AGAIN_MS };
+        let is_wanted = self.engine.reports.take_wanted(peer);
+        let ((own_number, json, owns_any), now_ms) = (self.engine.reports.own()?, boot_ms());
+        let again_ms = if leads || owns_any { DETAILS_AGAIN_MS } else { REPORT_AGAIN_MS };
         let mut told = self.told.lock();
         let known = told.get(&peer).filter(|_| !first && !is_wanted);
-        if known.is_some_and(|(number, at_ms)| *number == own.number && now_ms < at_ms + again_ms) {
+        if known.is_some_and(|(number, at_ms)| *number == own_number && now_ms < at_ms + again_ms) {
             return None;
         }
-        told.insert(peer, (own.number, now_ms));
-        Some(own.json.clone())
+        told.insert(peer, (own_number, now_ms));
+        Some(json)
     }
 }
 
@@ -136,16 +131,8 @@ impl Handler for NodeHandler {
 
     fn beat(&self, peer: &Peer, beat: Beat) {
         let engine = &self.0;
-        let mut out = Vec::new();
-        let at_ms = engine.quorum.now_ms();
-        let (from, incarnation, sent_ms) = (peer.node_id, beat.incarnation, beat.sent_boot_ms);
-        let input = Input::Beat { from, incarnation, sent_ms, at_ms };
-        let is_late = {
-            let mut heartbeats = engine.detector.heartbeats.lock();
-            let is_late = heartbeats.is_late(from, incarnation, sent_ms);
-            heartbeats.step(&input, &mut out);
-            is_late
-        };
+        let from = peer.node_id;
+        let (out, is_late) = engine.detector.receive(from, &beat, engine.quorum.now_ms());
         engine.membership_news(&out);
         if !is_late {
             engine.control.quorum.hear(&beat);
@@ -154,14 +141,13 @@ impl Handler for NodeHandler {
             }
         }
         if beat.report_wanted {
-            engine.detector.reports_wanted.lock().insert(from);
+            engine.reports.note_wanted(from);
         }
         if let Some(json) = &beat.report_json {
             match serde_json::from_slice::<NodeReport>(json) {
                 Ok(report) => {
-                    let before = engine.detector.reports.lock().insert(peer.node_id, report.clone());
                     // A coordinator here may wait for a csvfs that hangs there.
-                    if !before.is_some_and(|before| before.differs_in_details_only(&report)) {
+                    if engine.reports.store(from, &report) {
                         engine.volumes.wake_all();
                     }
                 }
@@ -221,7 +207,8 @@ impl BeatSource for Beats {
         let standing = metrics.speaks_since_ms().map(|quorum_age_ms| {
             let db = engine.db.read();
             let log_index = metrics.last_log.unwrap_or(0);
-            let said = Standing::of(&db, &engine.detector.heartbeats.lock(), peer, quorum_age_ms, log_index);
+            let said =
+                engine.detector.query(|heard| Standing::of(&db, heard, peer, quorum_age_ms, log_index));
             csv_net::Standing {
                 up_as: said.up_as,
                 heard_as: said.heard_as,
@@ -238,7 +225,7 @@ impl BeatSource for Beats {
             report_json: self.report(peer, metrics.leader == Some(peer.0.into()), first),
             standing,
             sent_boot_ms: boot_ms(),
-            report_wanted: !engine.detector.reports.lock().contains_key(&peer),
+            report_wanted: !engine.reports.has(peer),
         })
     }
 

@@ -82,7 +82,7 @@ impl Engine {
                 Output::Heard { node, .. } => self.consensus.peers().retry_now(*node),
                 Output::Missed { node, silent_ms } => {
                     tracing::info!(%node, silent_ms, "no heartbeat");
-                    self.detector.reports.lock().remove(node);
+                    self.reports.forget(*node);
                 }
                 Output::Slept { ms } => {
                     self.control.quorum.stalled(self.consensus.next_mark());
@@ -172,7 +172,7 @@ impl Engine {
             fit: self.groups.fit.report(),
             is_reboot_pending: std::path::Path::new(SCHEDULED_SHUTDOWN).exists(),
         };
-        self.detector.set_own_report(report);
+        self.reports.set_own(report);
         self.planning.notify_one();
     }
 

@@ -10,7 +10,7 @@ use crate::node::clock::{boot_ms, unix_ms};
 use csv_cluster::db::{ClusterDb, Command, EventKind, NewEvent, NodeState, Witness};
 use csv_cluster::failover::{View, plan};
 use csv_cluster::groups::manager::GroupView;
-use csv_cluster::membership::{Input, Observer, verdicts};
+use csv_cluster::membership::{Heartbeats, Input, Observer, verdicts};
 use csv_cluster::migrate;
 use csv_cluster::quorum::{VoterId as Voter, awaited_voters, patient_voters};
 use csv_raft::{Metrics, RaftNode, Role};
@@ -76,13 +76,12 @@ async fn do_lead(engine: &Engine, quorum_since_ms: u64) {
         let db = engine.db.read();
         // The clock is locked after the database here too: others ask for the time while they read.
         engine.consensus.clock.lock().lead(&db, unix_ms(), boot_ms());
-        let heartbeats = engine.detector.heartbeats.lock();
         let observer = Observer {
             me: engine.me(),
             incarnation: engine.incarnation(),
             now_unix_ms: engine.consensus.cluster_ms(),
         };
-        verdicts(&db, &heartbeats, observer)
+        engine.detector.query(|heartbeats| verdicts(&db, heartbeats, observer))
     };
     carry_out(engine, commands).await;
     if migrate::is_pending(&engine.db.read()) {
@@ -94,7 +93,7 @@ async fn do_lead(engine: &Engine, quorum_since_ms: u64) {
         let view = View {
             now_unix_ms: engine.consensus.cluster_ms(),
             me: engine.me(),
-            reports: engine.detector.all_reports(engine.incarnation()),
+            reports: engine.reports.all(engine.incarnation()),
         };
         plan(&engine.db.read(), &view)
     };
@@ -128,7 +127,7 @@ async fn do_lead(engine: &Engine, quorum_since_ms: u64) {
 async fn dismiss_nodes(engine: &Engine) {
     let [voters] = &engine.consensus.raft().metrics().voters[..] else { return };
     let (voters, reports) =
-        (voters.iter().copied().map(Voter).collect(), engine.detector.all_reports(engine.incarnation()));
+        (voters.iter().copied().map(Voter).collect(), engine.reports.all(engine.incarnation()));
     let now_unix_ms = engine.consensus.cluster_ms();
     let Some(command) = csv_cluster::stop::plan(&engine.db.read(), &reports, &voters, now_unix_ms) else {
         return;
@@ -228,9 +227,7 @@ fn able(engine: &Engine, metrics: &Metrics) -> BTreeSet<NodeId> {
     let (voters, slow_ms) = (metrics.voter_ids(), engine.db.read().settings.contact_limit_ms());
     let mut able: BTreeSet<NodeId> = engine
         .detector
-        .heartbeats
-        .lock()
-        .heard()
+        .query(Heartbeats::heard)
         .into_iter()
         .filter(|node| {
             let id = u64::from(node.0);

@@ -21,7 +21,6 @@ pub(crate) mod check;
 mod clones;
 pub(crate) mod consensus;
 mod copies;
-mod detector;
 pub(crate) mod fence_test;
 pub(crate) mod forced;
 pub(crate) mod forward;
@@ -53,9 +52,11 @@ pub(crate) mod witness;
 
 use crate::node::clock::SystemClock;
 use crate::node::db::{Applier, Db};
+use crate::node::detector::FailureDetector;
 use crate::node::events::Events;
 use crate::node::identity::{self, Identity};
 use crate::node::incarnation::Incarnation;
+use crate::node::reports::Reports;
 use crate::node::{LocalNode, NodeControl};
 use crate::san::{iscsi, multipath};
 use anyhow::{Context, Result};
@@ -66,7 +67,6 @@ use csv_net::{Known, PeerAddr, Peers, PeersOptions, Secrets, ServerHandle, Serve
 use csv_raft::{Handle, Options, SnapshotRule, Timing};
 use csv_types::NodeId;
 use csv_types::config::LocalConfig;
-use detector::FailureDetector;
 use groups::Groups;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,11 +91,12 @@ fn load_secrets(config: &LocalConfig) -> Result<Arc<Secrets>> {
 /// See the module.
 pub(crate) struct Engine {
     pub(crate) node: LocalNode,
+    pub(crate) reports: Arc<Reports>,
     pub(crate) control: NodeControl,
     pub(crate) volumes: Volumes,
     pub(crate) groups: Groups,
     pub(crate) consensus: Consensus,
-    pub(crate) detector: FailureDetector,
+    pub(crate) detector: Arc<FailureDetector>,
     secrets: Arc<Secrets>,
     introduced: trust::Introduced,
     /// What csvfs was told last of the nodes and their password. Held while it is written, so that the newest comes last.
@@ -180,11 +181,14 @@ impl Engine {
             events.clone(),
             Arc::new(SystemClock),
         )?;
+        let (detector, reports) =
+            (Arc::new(FailureDetector::new(node.me())), Arc::new(Reports::new(node.me())));
         let engine = Arc::new(Engine {
+            reports: reports.clone(),
             volumes: Volumes::new(&config),
             groups: Groups::new(),
             consensus: Consensus::new(&identity, db.clone(), raft, peers),
-            detector: FailureDetector::new(identity.node),
+            detector: detector.clone(),
             forwarded: tokio::sync::Mutex::new(forward::Forwarded::up_to(events.set_node(identity.node))),
             planning: tokio::sync::Notify::new(),
 
@@ -289,11 +293,7 @@ impl Engine {
         self.relocations.extend(&mut reachable);
         self.consensus.peers().set(&reachable);
         let others: BTreeSet<NodeId> = addresses.into_keys().filter(|node| *node != self.me()).collect();
-        // The heartbeats are locked after the database everywhere.
-        let db = self.db.read();
-        let mut heartbeats = self.detector.heartbeats.lock();
-        heartbeats.set_peers(&others);
-        heartbeats.follow(&db);
+        self.detector.configure(&others, &self.db.read());
     }
 
     /// csvfs knows the nodes, and their password for SMB, from files.

@@ -105,10 +105,8 @@ fn nodes_with_path(engine: &Engine, name: &str) -> BTreeSet<NodeId> {
         db.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect()
     };
     let own = engine.volumes.find(name).map(|agent| agent.report());
-    let reports = engine.detector.reports.lock();
     let has_path = |node: &NodeId| {
-        let report = reports.get(node).and_then(|report| report.volumes.get(name));
-        let report = if *node == engine.me() { own.as_ref() } else { report };
+        let report = if *node == engine.me() { own.clone() } else { engine.reports.volume(*node, name) };
         report.is_some_and(|report| report.path != PathState::None)
     };
     up.into_iter().filter(has_path).collect()

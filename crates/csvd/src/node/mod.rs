@@ -3,10 +3,12 @@
 pub(crate) mod clock;
 pub(crate) mod contact;
 pub(crate) mod db;
+pub(crate) mod detector;
 pub(crate) mod events;
 pub(crate) mod identity;
 pub(crate) mod incarnation;
 pub(crate) mod quorum;
+pub(crate) mod reports;
 
 use clock::Clock;
 use csv_cluster::db::ClusterDb;

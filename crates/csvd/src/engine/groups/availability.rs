@@ -40,7 +40,7 @@ struct Watched {
 impl Availability {
     /// Brings everything up to date. Never blocks.
     pub(super) fn refresh(&mut self, engine: &Arc<Engine>) {
-        let reports = engine.detector.all_reports(engine.incarnation());
+        let reports = engine.reports.all(engine.incarnation());
         let pids: BTreeMap<String, Option<i32>> = engine
             .volumes
             .all()

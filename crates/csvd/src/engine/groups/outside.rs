@@ -32,7 +32,7 @@ pub(crate) fn group_view(engine: &Engine) -> GroupView {
         wall_unix_ms: unix_ms(),
         utc_offset_min: offset_s / 60,
         me: engine.me(),
-        reports: engine.detector.all_reports(engine.incarnation()),
+        reports: engine.reports.all(engine.incarnation()),
         quorum_age_ms: Some(engine.quorum.quorum_age_ms()),
         alone_ms: engine.disk_witness.alone_ms(),
         led_ms: None,
