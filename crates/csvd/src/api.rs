@@ -2,12 +2,11 @@
 
 use crate::daemon::Daemon;
 use crate::engine::Engine;
-use crate::engine::consensus::Failed;
 use crate::engine::groups::outside;
+use crate::node::proposer::Failed;
 use crate::requests::{self, BadProperties};
 use crate::server::Server;
-use csv_api_client::model::ProblemKind;
-use csv_api_client::model::{ClusterStatus, Problem};
+use csv_api_client::model::{ClusterStatus, Problem, ProblemKind};
 use csv_api_server::{Backend, Result};
 use csv_cluster::db::ClusterDb;
 use csv_cluster::groups::manager::GroupView;

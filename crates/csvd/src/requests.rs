@@ -2,12 +2,13 @@
 
 use crate::canonical;
 use crate::daemon::Daemon;
-use crate::engine::consensus::Failed;
 use crate::engine::groups::{outside, properties};
 use crate::engine::luns::Looker;
 use crate::engine::volumes::NOT_SHARED;
 use crate::engine::witness::{node, setup};
 use crate::engine::{Engine, backup, check, open_files, relocation, removal};
+use crate::node::proposer::Failed;
+use crate::node::rpc::AskNode;
 use anyhow::{Context, Result, bail};
 use csv_api_client::model::{ClusterStatus, NodeStatus, QuorumStatus};
 use csv_api_server::names;
@@ -120,7 +121,7 @@ fn reply<R: Ask>(request: R, work: impl FnOnce(R) -> Result<R::Answer>) -> Resul
 fn history(daemon: &Daemon, ask: History) -> Result<<History as Ask>::Answer> {
     let (engine, request) = (daemon.engine()?, NodeRequest::History { query: ask.query });
     anyhow::ensure!(engine.detector.hears(ask.node), "it sends no heartbeats");
-    let read = daemon.block_on(engine.consensus.ask_node(ask.node, request, HISTORY_LIMIT));
+    let read = daemon.block_on(engine.peers.ask(ask.node, request, HISTORY_LIMIT));
     read.and_then(|read| read).map_err(|why: String| anyhow::Error::msg(why))
 }
 
@@ -276,7 +277,7 @@ pub(crate) fn status(engine: &Engine, witness_at: Option<String>) -> ClusterStat
     let seen = Seen { me: engine.me(), incarnation: engine.incarnation(), has_had_quorum };
     let db = engine.db.read();
     let voters = metrics.voter_ids();
-    let now = engine.consensus.cluster_ms();
+    let now = engine.proposer.cluster_ms();
     let nodes = db
         .nodes
         .values()

@@ -8,6 +8,7 @@ use super::copies::{Notes, WrongDisk};
 use super::registrations::Registrations;
 use super::reservation::Fencing;
 use super::{Engine, growth, health, last_key, luns};
+use crate::node::proposer::{mark_key, mark_of};
 use crate::san::multipath;
 use crate::supervisor::Supervisor;
 use anyhow::{Context, Result, bail};
@@ -401,7 +402,7 @@ impl Agent {
         // Nothing may delay the steps that stop I/O or fence.
         let may_wait = matches!(step, Step::Wait | Step::HandOver { .. } | Step::Close { .. });
         let Some(status) = status.filter(|_| may_wait) else { return false };
-        let (name, me, now_unix_ms) = (&self.volume.name, engine.me(), engine.consensus.cluster_ms());
+        let (name, me, now_unix_ms) = (&self.volume.name, engine.me(), engine.proposer.cluster_ms());
         let commands = {
             let db = engine.db.read();
             let record =
@@ -808,7 +809,7 @@ impl Agent {
     }
 
     fn propose(&self, engine: &Engine, command: Command) -> Result<()> {
-        engine.runtime.block_on(engine.consensus.propose(command, PROPOSE_LIMIT))?;
+        engine.proposer.propose_blocking(command, PROPOSE_LIMIT)?;
         Ok(())
     }
 
@@ -960,7 +961,7 @@ impl Agent {
     /// What had been decided until now is known here when a command that is given now is applied here.
     fn confirm(&self, engine: &Engine) -> Result<()> {
         let property = mark_key(engine.me());
-        let mark = engine.consensus.next_mark();
+        let mark = engine.proposer.next_mark();
         let mut changes = engine.db.changes();
         let value = Some(format!("{} {mark}", engine.incarnation()));
         self.propose(engine, Command::Property { key: property.clone(), value })?;
@@ -1050,16 +1051,6 @@ impl Agent {
             Some(status) => status.role == RoleKind::Nobody && status.suspended,
         }
     }
-}
-
-/// The property in which a node's registrations are marked.
-pub(super) fn mark_key(node: NodeId) -> String {
-    format!("registered.{}", node.0)
-}
-
-/// What such a property says: incarnation and mark; the order is that of their giving.
-pub(super) fn mark_of(value: &str) -> u64 {
-    value.split_whitespace().nth(1).and_then(|mark| mark.parse().ok()).unwrap_or(0)
 }
 
 fn name_of(step: &Step) -> &'static str {

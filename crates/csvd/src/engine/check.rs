@@ -8,6 +8,7 @@ use super::lifecycle::VERSION;
 use super::witness::setup;
 use super::{Engine, trust};
 use crate::node::clock::unix_ms;
+use crate::node::rpc::AskNode;
 use crate::san::iscsi;
 use bytes::Bytes;
 use csv_cluster::db::FEATURE_LEVEL;
@@ -114,10 +115,8 @@ pub(crate) async fn answer_node(engine: &Arc<Engine>, request_json: &[u8]) -> Re
 
 /// Has another node perform a step of a fence test.
 pub(crate) async fn fence_test_on(engine: &Engine, node: NodeId, step: Step) -> anyhow::Result<Reply> {
-    let reply = engine
-        .consensus
-        .ask_node::<Result<Reply, String>>(node, NodeRequest::FenceTest { step }, STEP_LIMIT)
-        .await;
+    let reply =
+        engine.peers.ask::<Result<Reply, String>>(node, NodeRequest::FenceTest { step }, STEP_LIMIT).await;
     reply.and_then(std::convert::identity).map_err(anyhow::Error::msg)
 }
 
@@ -152,12 +151,12 @@ fn lacks(engine: &Engine) -> BTreeMap<String, BTreeMap<String, Vec<String>>> {
 /// What another node answers. The check is work for it too: one that is busy enough falls silent for a moment and loses the
 /// connection, and is asked again as long as it is heard.
 async fn facts_of(engine: &Engine, node: NodeId) -> Result<NodeFacts, String> {
-    let mut facts = engine.consensus.ask_node(node, NodeRequest::Check, CHECK_LIMIT).await;
+    let mut facts = engine.peers.ask(node, NodeRequest::Check, CHECK_LIMIT).await;
     for _ in 1..CHECK_TRIES {
         if facts.is_ok() || !engine.detector.hears(node) {
             break;
         }
-        facts = engine.consensus.ask_node(node, NodeRequest::Check, CHECK_LIMIT).await;
+        facts = engine.peers.ask(node, NodeRequest::Check, CHECK_LIMIT).await;
     }
     facts
 }
@@ -168,10 +167,7 @@ pub(crate) async fn locks(engine: &Arc<Engine>, volume: &str) -> (Vec<LockRow>, 
     for (node, name) in others(engine) {
         let (engine, volume) = (engine.clone(), volume.to_owned());
         asked.spawn(async move {
-            let locks = engine
-                .consensus
-                .ask_node::<NodeLocks>(node, NodeRequest::Locks { volume }, LOCKS_LIMIT)
-                .await;
+            let locks = engine.peers.ask::<NodeLocks>(node, NodeRequest::Locks { volume }, LOCKS_LIMIT).await;
             (name, locks.and_then(std::convert::identity))
         });
     }
@@ -304,7 +300,7 @@ async fn ping(engine: &Engine, node: NodeId) -> LinkFacts {
     let (mut worst, mut broke) = (0, false);
     for _ in 0..PINGS {
         let (at, sent_unix_ms) = (Instant::now(), unix_ms());
-        let pong: Pong = match engine.consensus.ask_node(node, NodeRequest::Ping, PING_LIMIT).await {
+        let pong: Pong = match engine.peers.ask(node, NodeRequest::Ping, PING_LIMIT).await {
             Ok(pong) => pong,
             // The first connection to a node that did not know this one yet ends a second later, whatever is under way.
             Err(_) if !std::mem::replace(&mut broke, true) => continue,
@@ -319,7 +315,7 @@ async fn ping(engine: &Engine, node: NodeId) -> LinkFacts {
         }
     }
     let (rtt_us, clock_ahead_ms) = best.unwrap_or_default();
-    let beats_by_tcp = engine.consensus.peers().status().get(&node).is_some_and(|peer| peer.datagrams_lost);
+    let beats_by_tcp = engine.peers.status().get(&node).is_some_and(|peer| peer.datagrams_lost);
     LinkFacts::Good { rtt_us, rtt_us_max: worst, clock_ahead_ms, beats_by_tcp }
 }
 

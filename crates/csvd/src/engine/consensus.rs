@@ -7,20 +7,19 @@
 use crate::node::clock::{boot_ms, unix_ms};
 use crate::node::db::Db;
 use crate::node::identity::Identity;
+use crate::node::proposer::{Failed, RETRY_PAUSE, ReplicatedLog};
+use crate::node::rpc::AskNode;
 use csv_cluster::clock::ClusterClock;
-use csv_cluster::db::{Applied, Command, Envelope, Refused, Witness, decode_answer, encode_answer};
+use csv_cluster::db::{Applied, ClusterDb, Command, Envelope, Witness, decode_answer, encode_answer};
 use csv_cluster::quorum::VoterId;
-use csv_net::{CallError, Peers, ProposeRefusal, RefusalKind};
+use csv_net::{CallError, Peers, ProposeRefusal, RefusalKind, async_trait};
 use csv_node_tools::check::NodeRequest;
-use csv_raft::{Handle, ProposeError};
+use csv_raft::{Handle, ProposeError, RaftNode};
 use csv_types::NodeId;
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Between tries while nobody leads.
-const AGAIN: Duration = Duration::from_millis(50);
 /// One try; a leader that has lost its majority answers nothing.
 const TRY_MAX: Duration = Duration::from_secs(3);
 
@@ -28,22 +27,6 @@ const TRY_MAX: Duration = Duration::from_secs(3);
 const SEE_MAX: Duration = Duration::from_secs(3);
 /// For a new leader to apply its first entry.
 const SPEAK_MAX: Duration = Duration::from_millis(500);
-
-/// Why a command was not carried out, or may not have been.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Failed {
-    /// The database says no; nothing happened.
-    #[error("{0}")]
-    Refused(Refused),
-    /// It may have happened.
-    #[error(
-        "it is not known whether the request was applied: {0}; check with `csvctl cluster status` and retry if necessary"
-    )]
-    Unknown(String),
-    /// Nobody could be asked; nothing happened.
-    #[error("{0}")]
-    NoLeader(String),
-}
 
 enum Try {
     Done(Result<Applied, Failed>),
@@ -60,27 +43,16 @@ pub(crate) struct Consensus {
     raft: Handle,
     peers: Peers,
     /// Locked after the database.
-    pub(super) clock: Mutex<ClusterClock>,
-    /// The last result of [`Consensus::next_mark`].
-    mark: AtomicU64,
+    clock: Mutex<ClusterClock>,
     /// Held while a witness is being set, so that the leader does not add one meanwhile.
-    pub(super) changing_witness: tokio::sync::Mutex<()>,
+    changing_witness: tokio::sync::Mutex<()>,
 }
 
 impl Consensus {
     pub(super) fn new(identity: &Identity, db: Db, raft: Handle, peers: Peers) -> Consensus {
         let (me, name, clock) =
             (identity.node, identity.name.clone(), Mutex::new(ClusterClock::new(unix_ms(), boot_ms())));
-        Consensus {
-            me,
-            name,
-            db,
-            raft,
-            peers,
-            clock,
-            mark: AtomicU64::new(0),
-            changing_witness: Default::default(),
-        }
+        Consensus { me, name, db, raft, peers, clock, changing_witness: Default::default() }
     }
 
     pub(crate) fn raft(&self) -> &Handle {
@@ -89,58 +61,6 @@ impl Consensus {
 
     pub(crate) fn peers(&self) -> &Peers {
         &self.peers
-    }
-
-    /// What time it is in the cluster (Unix ms), see [`csv_cluster::clock`].
-    pub(crate) fn cluster_ms(&self) -> u64 {
-        self.clock.lock().now(boot_ms())
-    }
-
-    /// A number that is greater than all that were given before, in this csvd and in earlier ones.
-    pub(crate) fn next_mark(&self) -> u64 {
-        // A wall clock may have been set back since.
-        let known = self
-            .db
-            .read()
-            .properties
-            .get(&super::agent::mark_key(self.me))
-            .map_or(0, |at| super::agent::mark_of(at));
-        let least = unix_ms().max(known + 1);
-        let next = |mark: u64| Some((mark + 1).max(least));
-        let before = self.mark.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).unwrap_or(least);
-        (before + 1).max(least)
-    }
-
-    /// Carries a command out.
-    pub(crate) async fn propose(&self, command: Command, limit: Duration) -> Result<Applied, Failed> {
-        // The leader puts its own time in.
-        let envelope = command.by(self.me, self.cluster_ms());
-        let deadline = Instant::now() + limit;
-        let mut hint = None;
-        loop {
-            let why = match self.try_once(&envelope, hint.take(), deadline).await {
-                Try::Done(outcome) => return outcome,
-                Try::Elsewhere(leader, why) => {
-                    hint = leader.filter(|leader| *leader != u64::from(self.me.0));
-                    why
-                }
-            };
-            if Instant::now() + AGAIN >= deadline {
-                return Err(Failed::NoLeader(format!(
-                    "the cluster has no leader that can be reached ({why}): no changes are possible without \
-                     quorum; see `csvctl quorum show`"
-                )));
-            }
-            if hint.is_none() {
-                tokio::time::sleep(AGAIN).await;
-            }
-        }
-    }
-
-    /// As [`Consensus::propose`], for a command that nobody would give again.
-    /// The command is repeated while its outcome is unknown, because the lead may change meanwhile.
-    pub(crate) async fn insist(&self, command: Command, limit: Duration) -> Result<Applied, Failed> {
-        repeat_while_unknown(limit, |left| self.propose(command.clone(), left)).await
     }
 
     /// As [`Consensus::propose`], for an administrator: when this returns, what the command did can be seen here. A node that does not lead
@@ -173,7 +93,7 @@ impl Consensus {
             return self.acknowledged().await.map(drop);
         }
         let leader = VoterId(leader).node().ok_or("the witness is temporarily the leader")?;
-        let there: Option<u64> = self.ask_node(leader, NodeRequest::Applied, limit).await?;
+        let there: Option<u64> = self.peers.ask(leader, NodeRequest::Applied, limit).await?;
         let is_here = self.raft.wait_for(limit, |metrics| metrics.applied >= there).await.is_ok();
         if is_here { Ok(()) } else { Err("the database of this node lags behind".to_owned()) }
     }
@@ -270,46 +190,8 @@ impl Consensus {
         }
     }
 
-    pub(crate) async fn comes_back(&self, mark: u64) -> bool {
-        self.comes_back_as(&format!("awake.{}", self.me.0), mark).await
-    }
-
-    /// Has the majority taken that mark in, under that property, and has it come back here, or a later one of this node?
-    pub(crate) async fn comes_back_as(&self, key: &str, mark: u64) -> bool {
-        let key = key.to_owned();
-        let mut changes = self.db.changes();
-        let command = Command::Property { key: key.clone(), value: Some(mark.to_string()) };
-        if self.propose(command, TRY_MAX).await.is_err() {
-            return false;
-        }
-        let is_behind = |value: &String| value.parse::<u64>().is_ok_and(|value| value < mark);
-        let deadline = tokio::time::Instant::now() + TRY_MAX;
-        while self.db.read().properties.get(&key).is_none_or(is_behind) {
-            if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
-                return false;
-            }
-        }
-        true
-    }
-
-    /// Asks the majority something, and waits until its answer is here: everything that was decided before is known then.
-    pub(crate) async fn catch_up(&self) -> bool {
-        self.comes_back_as(&format!("groups.{}", self.me.0), self.next_mark()).await
-    }
-
-    pub(crate) async fn ask_node<T: serde::de::DeserializeOwned>(
-        &self,
-        node: NodeId,
-        request: NodeRequest,
-        limit: Duration,
-    ) -> Result<T, String> {
-        let json = serde_json::to_vec(&request).map_err(|error| error.to_string())?.into();
-        let answer = self.peers.admin(node, json, limit).await.map_err(|error| error.to_string())?;
-        serde_json::from_slice(&answer).map_err(|error| format!("cannot parse its reply: {error}"))
-    }
-
     /// May a new witness come in? Only when this leader's own log has no membership with one.
-    pub(crate) fn check_new_witness(&self, command: &Command) -> Result<(), String> {
+    fn check_new_witness(&self, command: &Command) -> Result<(), String> {
         let Command::QuorumSet { config } = command else { return Ok(()) };
         if config.witness == Witness::None || config.witness == self.db.read().quorum.witness {
             return Ok(());
@@ -319,25 +201,57 @@ impl Consensus {
         }
         Ok(())
     }
+
+    /// On the leader: steers the cluster's clock.
+    pub(crate) fn lead_clock(&self, db: &ClusterDb) {
+        self.clock.lock().lead(db, unix_ms(), boot_ms());
+    }
+
+    pub(crate) fn follow_clock(&self, leader_unix_ms: u64) {
+        self.clock.lock().follow(leader_unix_ms, boot_ms());
+    }
+
+    /// Adds the witness that `find` returns as a learner. The witness cannot be replaced in between.
+    pub(crate) async fn add_witness(
+        &self,
+        find: impl FnOnce() -> Option<RaftNode>,
+        limit: Duration,
+    ) -> Result<(), ProposeError> {
+        let _one = self.changing_witness.lock().await;
+        let Some(witness) = find() else { return Ok(()) };
+        self.raft.add_learner(VoterId::WITNESS.0, witness, limit).await
+    }
 }
 
-/// Calls `attempt`, with the time that is left, until its outcome is known or `limit` has passed.
-async fn repeat_while_unknown<F: Future<Output = Result<Applied, Failed>>>(
-    limit: Duration,
-    mut attempt: impl FnMut(Duration) -> F,
-) -> Result<Applied, Failed> {
-    let deadline = Instant::now() + limit;
-    let mut unknown = None;
-    loop {
-        match attempt(deadline.saturating_duration_since(Instant::now())).await {
-            Err(error @ Failed::Unknown(_)) if Instant::now() + AGAIN < deadline => {
-                unknown = Some(error);
-                tokio::time::sleep(AGAIN).await;
+#[async_trait]
+impl ReplicatedLog for Consensus {
+    async fn propose(&self, command: Command, limit: Duration) -> Result<Applied, Failed> {
+        // The leader puts its own time in.
+        let envelope = command.by(self.me, self.cluster_ms());
+        let deadline = Instant::now() + limit;
+        let mut hint = None;
+        loop {
+            let why = match self.try_once(&envelope, hint.take(), deadline).await {
+                Try::Done(outcome) => return outcome,
+                Try::Elsewhere(leader, why) => {
+                    hint = leader.filter(|leader| *leader != u64::from(self.me.0));
+                    why
+                }
+            };
+            if Instant::now() + RETRY_PAUSE >= deadline {
+                return Err(Failed::NoLeader(format!(
+                    "the cluster has no leader that can be reached ({why}): no changes are possible without \
+                     quorum; see `csvctl quorum show`"
+                )));
             }
-            // `NoLeader` promises that nothing happened, but an earlier attempt may have been applied.
-            Err(error @ Failed::NoLeader(_)) => return Err(unknown.unwrap_or(error)),
-            outcome => return outcome,
+            if hint.is_none() {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
         }
+    }
+
+    fn cluster_ms(&self) -> u64 {
+        self.clock.lock().now(boot_ms())
     }
 }
 
@@ -374,25 +288,10 @@ mod tests {
         let voter = csv_raft::RaftNode { name: "n1".into(), addr: String::new() };
         consensus.raft().initialize([(1, voter)].into()).await.unwrap();
         // The cluster has not been created.
-        assert!(matches!(consensus.insist(command, Duration::from_secs(60)).await, Err(Failed::Refused(_))));
-        assert!(consensus.next_mark() < consensus.next_mark());
+        assert!(matches!(consensus.propose(command, Duration::from_secs(60)).await, Err(Failed::Refused(_))));
         consensus.raft().shutdown().await;
     }
     use csv_cluster::db::{CHECKPOINT_BYTES_MAX, PROPERTY_BYTES_MAX};
-
-    async fn repeated(outcomes: &[Result<Applied, Failed>]) -> Result<Applied, Failed> {
-        let mut outcomes = outcomes.iter().cloned();
-        repeat_while_unknown(Duration::from_secs(600), |_| std::future::ready(outcomes.next().unwrap())).await
-    }
-
-    #[tokio::test]
-    async fn a_command_is_repeated_after_a_change_of_leader() {
-        let unknown = || Err(Failed::Unknown("new leader".into()));
-        let no_leader = || Err(Failed::NoLeader("no quorum".into()));
-        assert_eq!(repeated(&[unknown(), unknown(), Ok(Applied::Unchanged)]).await, Ok(Applied::Unchanged));
-        assert_eq!(repeated(&[no_leader()]).await, no_leader());
-        assert_eq!(repeated(&[unknown(), no_leader()]).await, unknown());
-    }
 
     #[test]
     fn the_longest_records_fit_into_a_command() {

@@ -37,7 +37,7 @@ pub(super) fn before_registration(engine: &Engine, name: &str, device: &Path, ge
             );
             engine.event(name, "reservation", text);
             let passed = Command::Property { key: deferred::pending_key(volume), value: None };
-            let _repeated_later = engine.runtime.block_on(engine.consensus.propose(passed, LIMIT));
+            let _repeated_later = engine.proposer.propose_blocking(passed, LIMIT);
         }
         Ok(Verdict::Open) => {}
         Err(error) => tracing::warn!(volume = name, "the fence test stays pending: {error:#}"),

@@ -159,7 +159,7 @@ impl Engine {
             })
         };
         let events: Vec<NewEvent> = events.into_iter().flatten().filter(is_new).collect();
-        events.is_empty() || self.consensus.propose(Command::EventAdd { events }, PROPOSE_LIMIT).await.is_ok()
+        events.is_empty() || self.proposer.propose(Command::EventAdd { events }, PROPOSE_LIMIT).await.is_ok()
     }
 
     fn as_new_event(&self, event: &Event) -> Option<NewEvent> {
@@ -185,7 +185,7 @@ impl Engine {
     ) -> Result<()> {
         let deadline = tokio::time::Instant::now() + limit;
         // The log here may be behind, since the system disk is slow, and know nothing of the key that the node has by now.
-        if !self.consensus.comes_back(self.consensus.next_mark()).await {
+        if !self.proposer.comes_back(self.proposer.next_mark()).await {
             bail!(
                 "cannot determine the key of node {node}: a quorum is not responding, or the local log lags behind"
             );
@@ -203,7 +203,7 @@ impl Engine {
         };
         let (name, reason) = (name.to_owned(), reason.to_owned());
         let command = Command::VolumeFence { name: name.clone(), epoch, node, generation, reason };
-        self.consensus.propose(command, PROPOSE_LIMIT).await?;
+        self.proposer.propose(command, PROPOSE_LIMIT).await?;
         loop {
             {
                 let db = self.db.read();

@@ -102,7 +102,7 @@ fn tell(engine: &Engine, volume: &str, question: &str, size: &str) -> bool {
         };
         db.unless_changed(&[&grow_key(volume), &question_key], answer)
     };
-    let told = engine.runtime.block_on(engine.consensus.propose(command, PROPOSE_LIMIT));
+    let told = engine.proposer.propose_blocking(command, PROPOSE_LIMIT);
     if let Err(error) = &told {
         tracing::warn!(%error, volume, "will report the LUN size to the cluster again");
     }

@@ -137,7 +137,7 @@ impl Handler for NodeHandler {
         if !is_late {
             engine.control.quorum.hear(&beat);
             if beat.leader == Some(from.0.into()) && beat.term == engine.consensus.raft().metrics().term {
-                engine.consensus.clock.lock().follow(beat.sent_unix_ms, boot_ms());
+                engine.consensus.follow_clock(beat.sent_unix_ms);
             }
         }
         if beat.report_wanted {
@@ -218,7 +218,7 @@ impl BeatSource for Beats {
         });
         Some(Beat {
             incarnation: engine.incarnation(),
-            sent_unix_ms: engine.consensus.cluster_ms(),
+            sent_unix_ms: engine.proposer.cluster_ms(),
             term: metrics.term,
             leader: metrics.leader,
             has_quorum: vouches(&metrics, witness.as_ref()),

@@ -2,6 +2,7 @@
 
 use super::Engine;
 use crate::api::LEDGER;
+use crate::node::rpc::AskNode;
 use csv_node_tools::check::NodeRequest;
 use csv_node_tools::history::{CopyReply, Extent};
 use csv_types::NodeId;
@@ -21,7 +22,7 @@ pub(super) fn watch(engine: &Arc<Engine>) {
         round = (round + 1) % WHOLE_EVERY;
         if round == 0 {
             keeper = None;
-            if let Err(error) = LEDGER.history.prune_copies(engine.consensus.cluster_ms()) {
+            if let Err(error) = LEDGER.history.prune_copies(engine.proposer.cluster_ms()) {
                 tracing::warn!(%error, "cannot delete old days of other nodes' load history");
             }
         }
@@ -50,11 +51,11 @@ fn copy(engine: &Engine, extent: impl Fn(NodeId) -> Extent) -> Result<NodeId, St
     let mut why = "no other node is up".to_owned();
     for node in others {
         let ask = |request| {
-            let asked = engine.consensus.ask_node(node, NodeRequest::HistoryCopy { request }, ASK_LIMIT);
+            let asked = engine.peers.ask(node, NodeRequest::HistoryCopy { request }, ASK_LIMIT);
             let reply: Result<Result<CopyReply, String>, String> = engine.runtime.block_on(asked);
             reply.and_then(|reply| reply).map_err(std::io::Error::other)
         };
-        match LEDGER.history.copy(extent(node), engine.consensus.cluster_ms(), ask) {
+        match LEDGER.history.copy(extent(node), engine.proposer.cluster_ms(), ask) {
             Ok(()) => return Ok(node),
             Err(error) => why = error.to_string(),
         }

@@ -48,7 +48,7 @@ fn request_fence(engine: &Engine, agent: &Agent) {
         return agent.report_path_failed();
     }
     let fence = Command::VolumeFence { name, epoch, node, generation, reason };
-    if let Err(error) = engine.runtime.block_on(engine.consensus.propose(fence, PROPOSE_LIMIT)) {
+    if let Err(error) = engine.proposer.propose_blocking(fence, PROPOSE_LIMIT) {
         tracing::debug!(%error, "the fence of this node will be requested again");
     }
 }

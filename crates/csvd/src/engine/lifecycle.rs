@@ -1,11 +1,11 @@
 //! Creating a cluster, joining one, letting others join, leaving.
 
-use super::consensus::Failed;
 use super::witness::node;
 use super::{Engine, VOTE_LIMIT};
 use crate::node::clock::unix_ms;
 use crate::node::events::Events;
 use crate::node::identity::{self, Identity};
+use crate::node::proposer::Failed;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{Applied, Command, FEATURE_LEVEL, Init, NewNode, Node, NodeState, Refused, Secrets};
 use csv_net::{
@@ -69,7 +69,7 @@ pub(crate) async fn create(
         cert_sha256: key.sha256,
     };
     let init = Init { name: name.to_owned(), id, node: first, secrets, settings };
-    if let Err(error) = engine.consensus.propose(Command::Init(Box::new(init)), LIMIT).await {
+    if let Err(error) = engine.proposer.propose(Command::Init(Box::new(init)), LIMIT).await {
         engine.shutdown().await;
         identity::set_aside(&config.state_dir, unix_ms())?;
         return Err(error.into());
@@ -157,10 +157,10 @@ impl Engine {
             Token::create(self.identity.cluster_id, &self.identity.cluster_name, doors, expires(unix_ms()))?;
         let command = Command::TokenAdd {
             sha256: token.sha256(),
-            expires_unix_ms: expires(self.consensus.cluster_ms()),
+            expires_unix_ms: expires(self.proposer.cluster_ms()),
             uses,
         };
-        self.consensus.propose(command, LIMIT).await?;
+        self.proposer.propose(command, LIMIT).await?;
         Ok(token.encode()?)
     }
 
@@ -194,7 +194,7 @@ impl Engine {
             // Whichever number is free then: others may join at the same moment.
             None => Command::NodeAdd { node: new, token_sha256, expect_id: None },
         };
-        let node = match self.consensus.propose(command, LIMIT).await {
+        let node = match self.proposer.propose(command, LIMIT).await {
             Ok(Applied::Node(node)) => node,
             Ok(other) => return Err(failed(format!("unexpected reply {other:?}"))),
             Err(error @ Failed::Unknown(_)) => {
@@ -211,7 +211,7 @@ impl Engine {
         let deadline = tokio::time::Instant::now() + TOKEN_ARRIVES_MAX;
         let mut changes = self.db.changes();
         loop {
-            let checked = self.db.read().check_token(self.consensus.cluster_ms(), sha256);
+            let checked = self.db.read().check_token(self.proposer.cluster_ms(), sha256);
             let waits = checked.is_err() && !self.is_stopping();
             if !waits || tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
                 return checked;
@@ -268,7 +268,7 @@ impl Engine {
                  keeps the data on its LUNs"
             );
         }
-        self.consensus.insist(Command::NodePause { node, drain: true }, LIMIT).await?;
+        self.proposer.insist(Command::NodePause { node, drain: true }, LIMIT).await?;
         let deadline = tokio::time::Instant::now() + LIMIT * 6;
         let mut changes = self.db.changes();
         while self.has_something() {
@@ -285,8 +285,8 @@ impl Engine {
         self.volumes.stop_all();
         let incarnation = self.incarnation();
         let reason = "it leaves the cluster".to_owned();
-        self.consensus.insist(Command::NodeDown { node, incarnation, reason, planned: true }, LIMIT).await?;
-        match self.consensus.insist(Command::NodeEvict { node }, LIMIT).await {
+        self.proposer.insist(Command::NodeDown { node, incarnation, reason, planned: true }, LIMIT).await?;
+        match self.proposer.insist(Command::NodeEvict { node }, LIMIT).await {
             // Not found: an earlier attempt was applied.
             Ok(_) | Err(Failed::Refused(Refused::NotFound { .. })) => Ok(()),
             Err(error) => Err(error.into()),
@@ -296,10 +296,10 @@ impl Engine {
     /// The others must have a majority without this node before it is gone: of two nodes without a witness one has the only vote.
     async fn hand_vote_over(&self) -> Result<()> {
         let (node, incarnation) = (self.me(), self.incarnation());
-        self.consensus.insist(Command::NodeLeave { node, incarnation }, LIMIT).await?;
+        self.proposer.insist(Command::NodeLeave { node, incarnation }, LIMIT).await?;
         if !self.is_expendable(LIMIT).await {
             // It stays, so it votes again.
-            let resumed = self.consensus.insist(Command::NodeResume { node }, LIMIT).await;
+            let resumed = self.proposer.insist(Command::NodeResume { node }, LIMIT).await;
             let state = resumed.map_or_else(
                 |error| {
                     format!("; run `csvctl node resume` so that it can own volumes and vote again ({error})")

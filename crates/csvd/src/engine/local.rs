@@ -4,6 +4,7 @@
 
 use super::Engine;
 use super::agent::Agent;
+use crate::node::rpc::AskNode;
 use csv_api_client::model::ClusterStatus;
 use csv_cluster::db::{Node, NodeState};
 use csv_cluster::failover::NodeReport;
@@ -48,7 +49,7 @@ impl Engine {
         node: NodeId,
     ) -> Result<BTreeMap<String, (String, Option<u8>)>, String> {
         if self.detector.hears(node) {
-            self.consensus.ask_node(node, NodeRequest::Progress, READ_MAX).await
+            self.peers.ask(node, NodeRequest::Progress, READ_MAX).await
         } else {
             Ok(BTreeMap::new())
         }
@@ -66,12 +67,12 @@ impl Engine {
             if let Some(mark) = self.control.quorum.next_mark_to_send() {
                 let (engine, sent_ms) = (self.clone(), self.quorum.now_ms());
                 tokio::spawn(async move {
-                    engine.control.quorum.mark_sent(mark, sent_ms, engine.consensus.comes_back(mark).await)
+                    engine.control.quorum.mark_sent(mark, sent_ms, engine.proposer.comes_back(mark).await)
                 });
             }
             self.renew_incarnation_aside();
             let engine = self.clone();
-            self.introduced.ask(self.consensus.peers(), move |text| engine.event("", "nobody-known", text));
+            self.introduced.ask(&self.peers, move |text| engine.event("", "nobody-known", text));
         }
     }
 
@@ -79,13 +80,13 @@ impl Engine {
     pub(crate) fn membership_news(&self, news: &[Output]) {
         for output in news {
             match output {
-                Output::Heard { node, .. } => self.consensus.peers().retry_now(*node),
+                Output::Heard { node, .. } => self.peers.retry_now(*node),
                 Output::Missed { node, silent_ms } => {
                     tracing::info!(%node, silent_ms, "no heartbeat");
                     self.reports.forget(*node);
                 }
                 Output::Slept { ms } => {
-                    self.control.quorum.stalled(self.consensus.next_mark());
+                    self.control.quorum.stalled(self.proposer.next_mark());
                     let text =
                         format!("this node stalled for {ms} ms; the other nodes may have declared it down");
                     self.event("", "slept", text);

@@ -6,7 +6,7 @@ use super::Engine;
 use super::groups::outside;
 use super::lifecycle::new_secrets;
 use super::witness::node;
-use crate::node::clock::{boot_ms, unix_ms};
+use crate::node::clock::unix_ms;
 use csv_cluster::db::{ClusterDb, Command, EventKind, NewEvent, NodeState, Witness};
 use csv_cluster::failover::{View, plan};
 use csv_cluster::groups::manager::GroupView;
@@ -74,12 +74,11 @@ fn note_acknowledgements(engine: &Engine, metrics: &Metrics) {
 async fn do_lead(engine: &Engine, quorum_since_ms: u64) {
     let commands = {
         let db = engine.db.read();
-        // The clock is locked after the database here too: others ask for the time while they read.
-        engine.consensus.clock.lock().lead(&db, unix_ms(), boot_ms());
+        engine.consensus.lead_clock(&db);
         let observer = Observer {
             me: engine.me(),
             incarnation: engine.incarnation(),
-            now_unix_ms: engine.consensus.cluster_ms(),
+            now_unix_ms: engine.proposer.cluster_ms(),
         };
         engine.detector.query(|heartbeats| verdicts(&db, heartbeats, observer))
     };
@@ -91,7 +90,7 @@ async fn do_lead(engine: &Engine, quorum_since_ms: u64) {
     }
     let commands = {
         let view = View {
-            now_unix_ms: engine.consensus.cluster_ms(),
+            now_unix_ms: engine.proposer.cluster_ms(),
             me: engine.me(),
             reports: engine.reports.all(engine.incarnation()),
         };
@@ -128,7 +127,7 @@ async fn dismiss_nodes(engine: &Engine) {
     let [voters] = &engine.consensus.raft().metrics().voters[..] else { return };
     let (voters, reports) =
         (voters.iter().copied().map(Voter).collect(), engine.reports.all(engine.incarnation()));
-    let now_unix_ms = engine.consensus.cluster_ms();
+    let now_unix_ms = engine.proposer.cluster_ms();
     let Some(command) = csv_cluster::stop::plan(&engine.db.read(), &reports, &voters, now_unix_ms) else {
         return;
     };
@@ -139,7 +138,7 @@ async fn dismiss_nodes(engine: &Engine) {
 
 async fn carry_out(engine: &Engine, commands: Vec<Command>) {
     for command in commands {
-        if let Err(error) = engine.consensus.propose(command.clone(), PROPOSE_LIMIT).await {
+        if let Err(error) = engine.proposer.propose(command.clone(), PROPOSE_LIMIT).await {
             tracing::debug!(?command, %error, "a command of the manager was not carried out");
         }
     }
@@ -193,20 +192,15 @@ async fn keep_witness(engine: &Engine, metrics: &Metrics) -> Result<(), String> 
     if metrics.nodes.contains_key(&Voter::WITNESS.0) || !has_witness(engine) {
         return Ok(());
     }
-    let _one = engine.consensus.changing_witness.lock().await;
-    let node = match engine.db.read().quorum.witness.clone() {
-        Witness::None => return Ok(()),
-        Witness::Disk { name, device, .. } => RaftNode { name, addr: device },
+    let find = || match engine.db.read().quorum.witness.clone() {
+        Witness::None => None,
+        Witness::Disk { name, device, .. } => Some(RaftNode { name, addr: device }),
+        // It has a certificate once it has joined.
         Witness::Node { name, addr } => {
-            if node::witness_certificate(engine).is_none() {
-                // It has not joined yet.
-                return Ok(());
-            }
-            RaftNode { name, addr: addr.to_string() }
+            node::witness_certificate(engine).map(|_| RaftNode { name, addr: addr.to_string() })
         }
     };
-    let added = engine.consensus.raft().add_learner(Voter::WITNESS.0, node, PROPOSE_LIMIT).await;
-    added.map_err(|error| error.to_string())
+    engine.consensus.add_witness(find, PROPOSE_LIMIT).await.map_err(|error| error.to_string())
 }
 
 async fn tell_voters(engine: &Engine, reason: String) {

@@ -56,6 +56,7 @@ use crate::node::detector::FailureDetector;
 use crate::node::events::Events;
 use crate::node::identity::{self, Identity};
 use crate::node::incarnation::Incarnation;
+use crate::node::proposer::Proposer;
 use crate::node::reports::Reports;
 use crate::node::{LocalNode, NodeControl};
 use crate::san::{iscsi, multipath};
@@ -91,11 +92,13 @@ fn load_secrets(config: &LocalConfig) -> Result<Arc<Secrets>> {
 /// See the module.
 pub(crate) struct Engine {
     pub(crate) node: LocalNode,
+    pub(crate) proposer: Proposer,
+    pub(crate) peers: Peers,
     pub(crate) reports: Arc<Reports>,
     pub(crate) control: NodeControl,
     pub(crate) volumes: Volumes,
     pub(crate) groups: Groups,
-    pub(crate) consensus: Consensus,
+    pub(crate) consensus: Arc<Consensus>,
     pub(crate) detector: Arc<FailureDetector>,
     secrets: Arc<Secrets>,
     introduced: trust::Introduced,
@@ -183,11 +186,15 @@ impl Engine {
         )?;
         let (detector, reports) =
             (Arc::new(FailureDetector::new(node.me())), Arc::new(Reports::new(node.me())));
+        let consensus = Arc::new(Consensus::new(&identity, db.clone(), raft, peers.clone()));
+        let proposer = Proposer::new(node.clone(), consensus.clone());
         let engine = Arc::new(Engine {
+            proposer: proposer.clone(),
             reports: reports.clone(),
             volumes: Volumes::new(&config),
             groups: Groups::new(),
-            consensus: Consensus::new(&identity, db.clone(), raft, peers),
+            consensus: consensus.clone(),
+            peers: peers.clone(),
             detector: detector.clone(),
             forwarded: tokio::sync::Mutex::new(forward::Forwarded::up_to(events.set_node(identity.node))),
             planning: tokio::sync::Notify::new(),
@@ -215,7 +222,7 @@ impl Engine {
     async fn open(self: &Arc<Self>) -> Result<()> {
         let addr = self.listen_addr().await?;
         let handler = Arc::new(handler::NodeHandler(self.clone()));
-        let datagrams = Some(self.consensus.peers().datagrams());
+        let datagrams = Some(self.peers.datagrams());
         let options = ServerOptions { addr, secrets: self.secrets.clone(), handler, datagrams };
         *self.server.lock().await = Some(csv_net::serve(options).await?);
         self.set_peers();
@@ -241,7 +248,7 @@ impl Engine {
         Net {
             me: VoterId::WITNESS.0,
             node: self.identity.node,
-            peers: self.consensus.peers().clone(),
+            peers: self.peers.clone(),
             witness: LocalWitness::default(),
             own: self.own.clone(),
             witness_at: Mutex::default(),
@@ -291,7 +298,7 @@ impl Engine {
         let mut reachable = addresses.clone();
         reachable.extend(witness::node::address(&self.db.read(), self.config.cluster_port));
         self.relocations.extend(&mut reachable);
-        self.consensus.peers().set(&reachable);
+        self.peers.set(&reachable);
         let others: BTreeSet<NodeId> = addresses.into_keys().filter(|node| *node != self.me()).collect();
         self.detector.configure(&others, &self.db.read());
     }
@@ -335,7 +342,7 @@ impl Engine {
             };
             if rhythm.replace((heartbeat_ms, silence_ms)) != Some((heartbeat_ms, silence_ms)) {
                 let beats = Arc::new(handler::Beats::of(&self));
-                self.consensus.peers().start_beats(beats, Duration::from_millis(heartbeat_ms));
+                self.peers.start_beats(beats, Duration::from_millis(heartbeat_ms));
             }
             self.volumes.wake_all();
             self.disk_witness.look();
@@ -384,7 +391,7 @@ impl Engine {
         self.quorum.cut_off().filter(|_| !self.quorum.is_starting())?;
         // What was before this csvd began is not known to it.
         let age_ms = self.quorum.now_ms().saturating_sub(self.quorum.last_contact().unwrap_or(0));
-        Some(self.consensus.cluster_ms().saturating_sub(age_ms))
+        Some(self.proposer.cluster_ms().saturating_sub(age_ms))
     }
 
     /// Does this node own a volume or a group?
@@ -437,7 +444,7 @@ impl Engine {
     pub(crate) async fn shutdown(&self) {
         self.control.stopping.store(true, Ordering::Release);
         self.volumes.wake_all();
-        self.consensus.peers().stop_beats();
+        self.peers.stop_beats();
         self.disk_witness.stop().await;
         self.consensus.raft().shutdown().await;
         if let Some(server) = self.server.lock().await.take() {

@@ -3,8 +3,8 @@
 //! A thread looks again and again. It writes this node's addresses into the database, listens at them, and chooses for each other
 //! node the way that data goes, by the beats that come from there. Who has lost one of several networks goes on by another one.
 
-use super::consensus::Failed;
 use super::{Engine, clones, forced, relocation};
+use crate::node::proposer::Failed;
 use csv_api_client::model::{NetworkMember, NetworkStatus};
 use csv_cluster::db::{ClusterDb, Command, Resource};
 use csv_cluster::networks::{Networks, Traffic, Way, Ways, addresses_key, to_property};
@@ -119,7 +119,7 @@ impl Own {
                 return false;
             }
             let command = Command::Property { key, value: Some(wanted) };
-            engine.runtime.block_on(engine.consensus.propose(command, PROPOSE_LIMIT))
+            engine.proposer.propose_blocking(command, PROPOSE_LIMIT)
         };
         if let Err(error) = &outcome {
             tracing::debug!(%error, "the cluster is told this node's addresses again");
@@ -192,7 +192,7 @@ impl Engine {
     }
 
     fn choose_ways(&self, networks: &Networks) {
-        let datagrams = self.consensus.peers().datagrams();
+        let datagrams = self.peers.datagrams();
         let mut news = Vec::new();
         let others: Vec<NodeId> =
             self.db.read().nodes.keys().copied().filter(|node| *node != self.me()).collect();
@@ -238,7 +238,7 @@ impl Engine {
     /// Where this node takes what is moved to it from another one.
     pub(crate) fn addr_for_moves(&self, from: Option<NodeId>) -> Option<IpAddr> {
         let networks = Networks::of(&self.db.read());
-        let datagrams = self.consensus.peers().datagrams();
+        let datagrams = self.peers.datagrams();
         let there = from.and_then(|from| {
             let ways = networks.addresses_for(Traffic::Migration, from);
             ways.iter().find(|addr| datagrams.is_heard_at(from, **addr)).or(ways.first()).copied()
@@ -253,7 +253,7 @@ impl Engine {
     pub(crate) fn network_status(&self) -> Vec<NetworkStatus> {
         let db = self.db.read();
         let networks = Networks::of(&db);
-        let (datagrams, routes) = (self.consensus.peers().datagrams(), self.routes.0.lock());
+        let (datagrams, routes) = (self.peers.datagrams(), self.routes.0.lock());
         let member = |(node, addr): (&NodeId, &IpAddr)| NetworkMember {
             node: db.node_name(*node),
             addr: *addr,

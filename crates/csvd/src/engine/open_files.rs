@@ -1,6 +1,7 @@
 //! Gathers the open files of a volume from all nodes.
 
 use super::Engine;
+use crate::node::rpc::AskNode;
 use csv_cluster::db::NodeState;
 use csv_file_helper::files::{NodeOpenFiles, OpenFiles};
 use csv_node_tools::check::NodeRequest;
@@ -36,5 +37,5 @@ async fn of_node(
     if node == engine.me() {
         return local(engine, volume, limit).await;
     }
-    engine.consensus.ask_node(node, NodeRequest::OpenFiles { volume, limit }, limit).await?
+    engine.peers.ask(node, NodeRequest::OpenFiles { volume, limit }, limit).await?
 }

@@ -6,6 +6,7 @@
 
 use super::Engine;
 use super::witness::node::{WITNESS_NODE, address as witness_address};
+use crate::node::rpc::AskNode;
 use csv_net::{PeerAddr, who_is_at};
 use csv_node_tools::check::NodeRequest;
 use csv_types::NodeId;
@@ -59,7 +60,7 @@ impl Relocations {
 
 /// Takes an address of a node, unless this node is connected to it anyway.
 pub(super) fn seen(engine: &Engine, node: NodeId, at: IpAddr) {
-    let is_connected = engine.consensus.peers().status().get(&node).is_none_or(|status| status.connected);
+    let is_connected = engine.peers.status().get(&node).is_none_or(|status| status.connected);
     let known = if node == WITNESS_NODE {
         witness_address(&engine.db.read(), engine.config.cluster_port).map(|(_, addr)| addr)
     } else {
@@ -70,7 +71,7 @@ pub(super) fn seen(engine: &Engine, node: NodeId, at: IpAddr) {
     {
         tracing::info!(node = known.name, addr = %at, "a node may have a new address");
         engine.set_peers();
-        engine.consensus.peers().retry_now(node);
+        engine.peers.retry_now(node);
     }
 }
 
@@ -92,13 +93,13 @@ pub(crate) async fn reconnect(engine: &Engine, addrs: Vec<IpAddr>) -> Vec<Result
 
 /// Asks the nodes that this one reaches for the addresses of those that it does not.
 pub(super) async fn ask_around(engine: &Engine) {
-    let status = engine.consensus.peers().status();
+    let status = engine.peers.status();
     if status.values().all(|peer| peer.connected) {
         return;
     }
     for node in status.iter().filter(|(_, peer)| peer.connected).map(|(node, _)| *node) {
         let told: Addresses =
-            engine.consensus.ask_node(node, NodeRequest::Addresses, ASK_LIMIT).await.unwrap_or_default();
+            engine.peers.ask(node, NodeRequest::Addresses, ASK_LIMIT).await.unwrap_or_default();
         for (other, addrs) in told {
             // Of several unknown addresses the last one stays, which is the other node's hint.
             addrs.into_iter().for_each(|addr| seen(engine, other, addr));

@@ -8,6 +8,7 @@
 use super::Engine;
 use super::agent::Agent;
 use super::reservation::Fencing;
+use crate::node::rpc::AskNode;
 use crate::san::multipath;
 use anyhow::{Context, Result, bail};
 use csv_cluster::agent::Outcome;
@@ -40,7 +41,7 @@ pub(crate) async fn remove_volume(engine: &Arc<Engine>, name: &str) -> Result<Ve
         (db.volumes.get(name).cloned(), db.events.next.saturating_sub(1))
     };
     let reaching = nodes_with_path(engine, name);
-    engine.consensus.propose(Command::VolumeRemove { name: name.to_owned() }, PROPOSE_LIMIT).await?;
+    engine.proposer.propose(Command::VolumeRemove { name: name.to_owned() }, PROPOSE_LIMIT).await?;
     let Some(volume) = before else { return Ok(Vec::new()) };
     if reaching.is_empty() {
         let text = unreached(engine, &volume);
@@ -95,7 +96,7 @@ async fn confirms_release(engine: &Engine, node: NodeId, volume: &str) -> bool {
         return !engine.volumes.uses(volume);
     }
     let request = NodeRequest::HasReleased { volume: volume.to_owned() };
-    engine.consensus.ask_node(node, request, RELEASE_LIMIT).await.unwrap_or(false)
+    engine.peers.ask(node, request, RELEASE_LIMIT).await.unwrap_or(false)
 }
 
 /// Nodes that are up and have a device for the volume, by their last word.
@@ -136,14 +137,14 @@ fn unreached(engine: &Engine, volume: &Volume) -> String {
 async fn tell_left(engine: &Engine, name: &str, kind: EventKind, message: String) {
     let event = NewEvent {
         id: kind.id(),
-        at_unix_ms: engine.consensus.cluster_ms(),
+        at_unix_ms: engine.proposer.cluster_ms(),
         node: Some(engine.me()),
         subject: name.to_owned(),
         level: kind.level(),
         message,
     };
     if let Err(error) =
-        engine.consensus.propose(Command::EventAdd { events: vec![event] }, PROPOSE_LIMIT).await
+        engine.proposer.propose(Command::EventAdd { events: vec![event] }, PROPOSE_LIMIT).await
     {
         tracing::warn!(%error, name, "cannot report to the cluster whether the LUN is free");
     }

@@ -1,7 +1,7 @@
 //! The graceful stop of this node; drives [`csv_cluster::stop`].
 
-use super::consensus::Failed;
 use super::{Engine, Reservation, VOTE_LIMIT};
+use crate::node::proposer::Failed;
 use csv_cluster::db::{ClusterDb, Command, Node, StopStage};
 use csv_cluster::stop::{Local, Next, Stop, group_limit_ms};
 use std::time::Duration;
@@ -36,7 +36,7 @@ async fn drive(engine: &Engine, half: fn(&mut Stop, &ClusterDb, Local) -> Next) 
         match next {
             Next::Done => return true,
             Next::GiveUp => return false,
-            Next::Propose(command) => drop(engine.consensus.propose(*command, PROPOSE_LIMIT).await),
+            Next::Propose(command) => drop(engine.proposer.propose(*command, PROPOSE_LIMIT).await),
             Next::Wait => {}
         }
         let _changed = timeout(CHECK_EVERY, changes.changed()).await;
@@ -93,7 +93,7 @@ pub(crate) async fn say_goodbye(engine: &Engine, to_fence: &[String]) {
         }]);
     for command in commands {
         if let Err(error @ (Failed::Unknown(_) | Failed::NoLeader(_))) =
-            engine.consensus.insist(command, PROPOSE_LIMIT).await
+            engine.proposer.insist(command, PROPOSE_LIMIT).await
         {
             return tracing::info!(%error, "the other nodes will detect this stop only by missed heartbeats");
         }

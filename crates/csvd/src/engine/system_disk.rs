@@ -2,6 +2,7 @@
 
 use super::Engine;
 use crate::node::clock::unix_ms;
+use crate::node::proposer::Failed;
 use csv_cluster::db::{Command, EventKind, NewEvent};
 use csv_cluster::failover::DiskSpace;
 use csv_raft::Stop;
@@ -40,9 +41,7 @@ pub(super) async fn announce_failure(engine: Arc<Engine>) {
     for command in [down, Command::EventAdd { events: vec![event] }] {
         for _ in 0..ATTEMPTS_MAX {
             match engine.consensus.propose_by_any(command.clone(), PROPOSE_LIMIT).await {
-                Err(super::consensus::Failed::NoLeader(_)) if !engine.is_stopping() => {
-                    tokio::time::sleep(RETRY_PAUSE).await
-                }
+                Err(Failed::NoLeader(_)) if !engine.is_stopping() => tokio::time::sleep(RETRY_PAUSE).await,
                 Ok(_) | Err(_) => break,
             }
         }

@@ -45,7 +45,7 @@ fn is_due(engine: &Engine, agent: &Agent, period_ms: u64) -> bool {
         db.properties.get(&trimmed_key(name)).and_then(|at| at.parse::<u64>().ok())
     };
     match last {
-        Some(last) => engine.consensus.cluster_ms().saturating_sub(last) >= period_ms,
+        Some(last) => engine.proposer.cluster_ms().saturating_sub(last) >= period_ms,
         None => {
             note(engine, name);
             false
@@ -55,11 +55,9 @@ fn is_due(engine: &Engine, agent: &Agent, period_ms: u64) -> bool {
 
 /// The volume was trimmed now, or cannot be.
 fn note(engine: &Engine, volume: &str) {
-    let command = Command::Property {
-        key: trimmed_key(volume),
-        value: Some(engine.consensus.cluster_ms().to_string()),
-    };
-    if let Err(error) = engine.runtime.block_on(engine.consensus.propose(command, PROPOSE_LIMIT)) {
+    let command =
+        Command::Property { key: trimmed_key(volume), value: Some(engine.proposer.cluster_ms().to_string()) };
+    if let Err(error) = engine.proposer.propose_blocking(command, PROPOSE_LIMIT) {
         tracing::debug!(%error, volume, "it is not noted that the volume was trimmed");
     }
 }

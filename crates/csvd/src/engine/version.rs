@@ -2,8 +2,8 @@
 //! has one that knows it.
 
 use super::Engine;
-use super::consensus::Failed;
 use super::lifecycle::{LIMIT, VERSION};
+use crate::node::proposer::Failed;
 use csv_cluster::db::{ClusterDb, Command, FEATURE_LEVEL};
 use csv_types::NodeId;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ impl Engine {
             let contact = self.in_contact();
             let news = news(&self.db.read(), self.me(), FEATURE_LEVEL, VERSION);
             match news.filter(|_| contact) {
-                Some(news) => match self.consensus.propose(news, LIMIT).await {
+                Some(news) => match self.proposer.propose(news, LIMIT).await {
                     Ok(_) => return,
                     Err(Failed::Refused(why)) => {
                         let text =

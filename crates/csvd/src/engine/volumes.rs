@@ -4,12 +4,13 @@
 //! The list of what runs is asked from everywhere, also from network threads: its lock is never held over I/O, nor while an
 //! agent is waited for. [`Volumes::reconcile`], which does both, runs in one thread at a time.
 
-use super::agent::{Agent, mark_key};
+use super::agent::Agent;
 use super::arrivals::Arrivals;
 use super::luns::Looker;
 use super::{Engine, removal};
 use crate::directories::{Directories, Plan};
 use crate::node::clock::boot_ms;
+use crate::node::proposer::mark_key;
 use crate::supervisor::unresponsive::MustStop;
 use crate::supervisor::{Order, Supervisor, VolumePaths};
 use anyhow::{Context, Result};

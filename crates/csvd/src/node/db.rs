@@ -9,6 +9,7 @@ use csv_raft::StateMachine;
 use parking_lot::{RwLock, RwLockReadGuard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::sync::watch;
 
 /// The database as everybody on this node reads it.
@@ -45,6 +46,17 @@ impl Db {
     fn changed(&self) {
         self.version.send_modify(|version| *version += 1);
     }
+
+    /// Returns false if the condition does not hold within the limit.
+    pub(crate) async fn wait_until(&self, limit: Duration, holds: impl Fn(&ClusterDb) -> bool) -> bool {
+        let (mut changes, deadline) = (self.changes(), tokio::time::Instant::now() + limit);
+        while !holds(&self.read()) {
+            if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
 }
 
 /// What Raft drives.
@@ -79,7 +91,6 @@ impl StateMachine for Applier {
 mod tests {
     use super::*;
     use std::sync::mpsc;
-    use std::time::Duration;
 
     #[test]
     fn a_reader_may_read_again_while_a_command_waits_for_him() {

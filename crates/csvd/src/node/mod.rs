@@ -7,8 +7,10 @@ pub(crate) mod detector;
 pub(crate) mod events;
 pub(crate) mod identity;
 pub(crate) mod incarnation;
+pub(crate) mod proposer;
 pub(crate) mod quorum;
 pub(crate) mod reports;
+pub(crate) mod rpc;
 
 use clock::Clock;
 use csv_cluster::db::ClusterDb;

@@ -13,6 +13,7 @@ mod recovery;
 use super::sock_diag::{self, Connection};
 use crate::engine::Engine;
 use crate::engine::agent::Agent;
+use crate::node::rpc::AskNode;
 use csv_node_tools::check::NodeRequest;
 use recovery::Recovery;
 use std::collections::{BTreeMap, BTreeSet};
@@ -276,8 +277,7 @@ pub(crate) fn others_reach(engine: &Arc<Engine>, volume: &str) -> bool {
     for node in engine.db.read().nodes.values().filter(|node| node.id != engine.me() && node.is_up()) {
         let (asker, node) = (engine.clone(), node.id);
         let request = NodeRequest::ReadsLun { volume: volume.to_owned() };
-        let ask =
-            async move { asker.consensus.ask_node::<bool>(node, request, ANSWER_LIMIT).await == Ok(true) };
+        let ask = async move { asker.peers.ask::<bool>(node, request, ANSWER_LIMIT).await == Ok(true) };
         asked.spawn_on(ask, &engine.runtime);
     }
     engine.runtime.block_on(async {

@@ -14,7 +14,7 @@ pub(super) async fn watch(engine: Arc<Engine>) {
     while !engine.is_stopping() {
         let awaited = {
             let db = engine.db.read();
-            awaited_agents(&db, engine.me(), engine.consensus.cluster_ms())
+            awaited_agents(&db, engine.me(), engine.proposer.cluster_ms())
         };
         let mut pings = tokio::task::JoinSet::new();
         for (group, (generation, vms)) in awaited {

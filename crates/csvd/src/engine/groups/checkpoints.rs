@@ -14,7 +14,7 @@
 use super::others_files::Place;
 use super::{Local, News};
 use crate::engine::Engine;
-use crate::engine::consensus::Failed;
+use crate::node::proposer::Failed;
 use csv_cluster::db::{
     ClusterDb, Command, FileHead, Followed, Ownership, Resource, ResourceState, file_server,
 };
@@ -353,7 +353,7 @@ async fn save_file(engine: &Engine, name: &str, value: Vec<u8>, owner: &Ownershi
         return Ok(());
     }
     let put = Command::CheckpointPut { name: name.to_owned(), value, owner: Some(owner.clone()) };
-    engine.consensus.propose(put, PROPOSE_LIMIT).await.map(drop)
+    engine.proposer.propose(put, PROPOSE_LIMIT).await.map(drop)
 }
 
 fn owns_still(engine: &Engine, owner: &Ownership) -> bool {

@@ -5,6 +5,7 @@
 //! memory only. A lost or stale one does no harm beyond a client that waits for its own timeout.
 
 use crate::engine::Engine;
+use crate::node::rpc::AskNode;
 use crate::san::sock_diag;
 use crate::tickle;
 use csv_cluster::db::{Resource, ResourceState};
@@ -87,20 +88,13 @@ impl Owned {
         }
         let connections = clients_of(addr, established, &self.inherited);
         if connections != self.published || self.checks.is_multiple_of(RESEND_CHECKS) {
-            for node in engine
-                .consensus
-                .peers()
-                .status()
-                .into_iter()
-                .filter(|(_, peer)| peer.connected)
-                .map(|(node, _)| node)
+            for node in
+                engine.peers.status().into_iter().filter(|(_, peer)| peer.connected).map(|(node, _)| node)
             {
                 let request =
                     NodeRequest::Clients { resource: resource.to_owned(), connections: connections.clone() };
                 let sender = engine.clone();
-                engine
-                    .runtime
-                    .spawn(async move { sender.consensus.ask_node::<()>(node, request, SEND_LIMIT).await });
+                engine.runtime.spawn(async move { sender.peers.ask::<()>(node, request, SEND_LIMIT).await });
             }
             self.published = connections;
         }

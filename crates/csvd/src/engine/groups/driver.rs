@@ -326,7 +326,7 @@ impl Driver {
         self.catching_up = Some(Instant::now());
         let engine = self.engine.clone();
         self.engine.runtime.spawn(async move {
-            let done = engine.consensus.catch_up().await;
+            let done = engine.proposer.catch_up().await;
             let _full = engine.groups.news.try_send(News::CaughtUp(done));
         });
     }

@@ -66,7 +66,7 @@ pub(super) async fn watch_load(engine: Arc<Engine>) {
             .quorum
             .cut_off()
             .is_none()
-            .then(|| unix_ms().wrapping_sub(engine.consensus.cluster_ms()).cast_signed());
+            .then(|| unix_ms().wrapping_sub(engine.proposer.cluster_ms()).cast_signed());
         *engine.groups.load.0.lock() =
             Seen { cpus, total_mib, used_mib, cpu_permille, system_disk, clock_offset_ms };
         engine.report_changed();

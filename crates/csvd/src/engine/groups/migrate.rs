@@ -23,7 +23,8 @@ use super::incoming::comes;
 use super::spec::{is_shared, resources_of, spec_of};
 use super::{News, What};
 use crate::engine::Engine;
-use crate::engine::consensus::Failed;
+use crate::node::proposer::Failed;
+use crate::node::rpc::AskNode;
 use csv_cluster::db::{Command, GroupState, Node};
 use csv_node_tools::check::NodeRequest;
 use csv_node_tools::groups::{LineStep, MoveProgress};
@@ -266,10 +267,10 @@ async fn hand_over(engine: &Arc<Engine>, order: &Order) -> Result<(), ()> {
     let (name, generation, node) = (order.group.clone(), order.generation, engine.me());
     let command = Command::GroupMigrated { name, generation, node };
     loop {
-        match engine.consensus.propose(command.clone(), PROPOSE_LIMIT).await {
+        match engine.proposer.propose(command.clone(), PROPOSE_LIMIT).await {
             Ok(_) => return Ok(()),
             // The leader may have refused since it had been done, which this node may have yet to hear.
-            Err(Failed::Refused(_)) if !engine.consensus.catch_up().await => {
+            Err(Failed::Refused(_)) if !engine.proposer.catch_up().await => {
                 if engine.is_stopping() {
                     return Err(());
                 }
@@ -314,8 +315,7 @@ async fn stay(engine: &Arc<Engine>, order: &Order, why: &str) -> Result<(), ()> 
     let (name, generation, node) = (order.group.clone(), order.generation, engine.me());
     let command = Command::GroupReleaseCancelled { name, generation, node, reason: why.to_owned() };
     while releases(engine, order) && !engine.is_stopping() {
-        if let Ok(_) | Err(Failed::Refused(_)) =
-            engine.consensus.propose(command.clone(), PROPOSE_LIMIT).await
+        if let Ok(_) | Err(Failed::Refused(_)) = engine.proposer.propose(command.clone(), PROPOSE_LIMIT).await
         {
             break;
         }
@@ -339,7 +339,7 @@ pub(crate) async fn ask_about_groups(
         return answer_about_groups(engine, request).await;
     }
     let request = serde_json::to_value(request).map_err(|error| error.to_string())?;
-    engine.consensus.ask_node::<Result<Value, String>>(node, NodeRequest::Group { request }, limit).await?
+    engine.peers.ask::<Result<Value, String>>(node, NodeRequest::Group { request }, limit).await?
 }
 
 /// What another node asks.

@@ -28,7 +28,7 @@ const END_LIMIT: Duration = Duration::from_secs(15);
 pub(crate) fn group_view(engine: &Engine) -> GroupView {
     let offset_s = jiff::Zoned::now().offset().seconds();
     GroupView {
-        now_unix_ms: engine.consensus.cluster_ms(),
+        now_unix_ms: engine.proposer.cluster_ms(),
         wall_unix_ms: unix_ms(),
         utc_offset_min: offset_s / 60,
         me: engine.me(),

@@ -129,7 +129,7 @@ impl Driver {
         self.hosts.call(vm, status, Asker::Outside(reply));
         self.engine.runtime.spawn(async move {
             if answer.await.is_ok_and(|status| status.is_ok_and(|status| status["status"] == "off")) {
-                let _starts_again = engine.consensus.insist(Command::ResourceOffline { name }, AGAIN).await;
+                let _starts_again = engine.proposer.insist(Command::ResourceOffline { name }, AGAIN).await;
             }
         });
     }

@@ -61,7 +61,7 @@ async fn tell_group(engine: &Engine, name: &str, told: Told, sent: &mut Sent) {
         engine.forward_events().await;
     }
     for command in commands {
-        if let Err(error) = engine.consensus.propose(command, PROPOSE_LIMIT).await {
+        if let Err(error) = engine.proposer.propose(command, PROPOSE_LIMIT).await {
             tracing::debug!(group = name, %error, "the state of a group could not be told");
             return;
         }

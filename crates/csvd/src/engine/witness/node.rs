@@ -69,11 +69,11 @@ pub(crate) async fn name_witness_node(
 ) -> Result<String> {
     setup::no_witness_yet(engine)?;
     let property = |key: &str, value| Command::Property { key: key.to_owned(), value };
-    engine.consensus.propose(property(CERTIFICATE, None), LIMIT).await?;
+    engine.proposer.propose(property(CERTIFICATE, None), LIMIT).await?;
     setup::set_witness(engine, Witness::Node { name, addr }).await?;
     let text = engine.make_token(valid, 1).await?;
     let sha256 = Token::parse(&text)?.sha256();
-    engine.consensus.propose(property(TOKEN, Some(sha256)), LIMIT).await?;
+    engine.proposer.propose(property(TOKEN, Some(sha256)), LIMIT).await?;
     Ok(text)
 }
 
@@ -90,7 +90,7 @@ pub(crate) async fn admit_witness(engine: &Engine, joining: Joining) -> Result<J
         let db = engine.db.read();
         let good = db.tokens.get(&joining.token_sha256);
         if good
-            .is_none_or(|token| token.uses_left == 0 || token.expires_unix_ms < engine.consensus.cluster_ms())
+            .is_none_or(|token| token.uses_left == 0 || token.expires_unix_ms < engine.proposer.cluster_ms())
         {
             return Err(failed("the witness node's token has already been used or is out of date".into()));
         }
@@ -113,7 +113,7 @@ pub(crate) async fn admit_witness(engine: &Engine, joining: Joining) -> Result<J
         Command::Property { key: TOKEN.to_owned(), value: None },
         Command::Property { key: CERTIFICATE.to_owned(), value: Some(sha256) },
     ] {
-        engine.consensus.propose(command, LIMIT).await.map_err(|error| failed(error.to_string()))?;
+        engine.proposer.propose(command, LIMIT).await.map_err(|error| failed(error.to_string()))?;
     }
     Ok(engine.grant(WITNESS_NODE))
 }

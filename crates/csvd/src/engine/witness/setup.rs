@@ -7,7 +7,7 @@
 use super::driver::find;
 use super::lun::{Region, key_of, voter};
 use crate::engine::Engine;
-use crate::engine::consensus::Failed;
+use crate::node::proposer::Failed;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{Command, NodeState, Witness};
 use csv_lun::reservation::Reservations;
@@ -41,7 +41,7 @@ pub(crate) async fn make_disk_witness(
         created_unix_s: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs()),
     };
     let (made, key) = (header.clone(), key_of(engine.identity.cluster_id, engine.me()));
-    if !engine.consensus.catch_up().await {
+    if !engine.proposer.catch_up().await {
         bail!(
             "cannot tell whether the cluster uses {}, because no quorum has answered; nothing was changed. Check \
                  `csvctl cluster status`, and repeat the command",
@@ -75,7 +75,7 @@ pub(crate) fn no_witness_yet(engine: &Engine) -> Result<()> {
 pub(crate) async fn set_witness(engine: &Engine, witness: Witness) -> Result<(), Failed> {
     let mut config = engine.db.read().quorum.clone();
     config.witness = witness;
-    engine.consensus.propose(Command::QuorumSet { config }, LIMIT).await.map(drop)
+    engine.proposer.propose(Command::QuorumSet { config }, LIMIT).await.map(drop)
 }
 
 /// Can this node find a disk witness? Why not, if not.
@@ -100,7 +100,7 @@ async fn who_cannot_see(engine: &Engine, name: &str, id: Uuid, device: &Path) ->
             warnings.push(format!("{called} is not up and was not queried"));
             continue;
         }
-        match engine.consensus.peers().admin(node, json.clone().into(), LOOK_LIMIT).await {
+        match engine.peers.admin(node, json.clone().into(), LOOK_LIMIT).await {
             Ok(answer) => match serde_json::from_slice::<Option<String>>(&answer) {
                 Ok(None) => {}
                 Ok(Some(why)) => warnings.push(format!("{called}: {why}")),
