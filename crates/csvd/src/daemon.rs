@@ -1,8 +1,9 @@
 //! What the daemon is at one moment: a node of a cluster, with its engine, or a machine that waits to become one.
 
+use crate::consensus::forced_start;
 use crate::engine::groups::end_hosts_of_a_former_life;
 use crate::engine::witness::node::{self, WITNESS_NODE, WitnessNode};
-use crate::engine::{Engine, Reservation, backup, forced, lifecycle, stop};
+use crate::engine::{Engine, Reservation, backup, lifecycle, stop};
 use crate::node::clock::unix_ms;
 use crate::node::events::Events;
 use crate::node::identity::{self, Identity};
@@ -296,9 +297,9 @@ impl Daemon {
         if engine.quorum.cut_off().is_none() || engine.in_contact() {
             bail!("cluster {name} has quorum according to this node: a forced start is not needed");
         }
-        forced::note(&self.config.state_dir)?;
+        forced_start::note(&self.config.state_dir)?;
         self.event("start-forced", format!("cluster {name} is being started by force on this node alone"));
-        forced::start_anew();
+        forced_start::start_anew();
         Ok(())
     }
 

@@ -7,6 +7,7 @@
 
 mod api;
 mod canonical;
+mod consensus;
 mod console_address;
 mod daemon;
 mod directories;

@@ -134,10 +134,9 @@ pub(crate) async fn restore(
     let dir = identity::raft_dir(&config.state_dir);
     std::fs::create_dir_all(identity::dir(&config.state_dir))
         .with_context(|| format!("cannot create {}", dir.display()))?;
-    let voter = csv_raft::Identity { cluster: identity.cluster_id, voter: me.0.into() };
     let at =
         RaftNode { name: config.node.clone(), addr: SocketAddr::new(addr, config.cluster_port).to_string() };
-    csv_raft::storage::directory::create_with(&dir, voter, at, db.encode_snapshot())?;
+    csv_raft::storage::directory::create_with(&dir, identity.voter(), at, db.encode_snapshot())?;
     identity.save(&config.state_dir)?;
     let engine = Engine::start(config.clone(), identity, events).await?;
     if engine.consensus.raft().wait_for(LEAD_LIMIT, |metrics| metrics.role == Role::Leader).await.is_err() {

@@ -3,6 +3,7 @@
 use super::local::disk_is_lost;
 use super::witness::node::{WITNESS_NODE, is_witness_node};
 use super::{Engine, check, trust};
+use crate::consensus::transport::rpc_of;
 use crate::node::clock::boot_ms;
 use crate::node::contact::vouches;
 use bytes::Bytes;
@@ -12,9 +13,9 @@ use csv_cluster::failover::NodeReport;
 use csv_cluster::quorum::VoterId as Voter;
 use csv_net::{
     Beat, BeatSource, CallError, Handler, JoinGrant, Joining, Peer, ProposeRefusal, Proposed, RaftCall,
-    RaftKind, Refusal, RefusalKind, VoterId, async_trait,
+    Refusal, RefusalKind, VoterId, async_trait,
 };
-use csv_raft::{ProposeError, Rpc, ServeError};
+use csv_raft::{ProposeError, ServeError};
 use csv_types::NodeId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -107,13 +108,9 @@ impl Handler for NodeHandler {
     async fn raft(&self, _peer: Peer, call: RaftCall) -> Result<Bytes, Refusal> {
         let not_here =
             || Refusal::new(RefusalKind::NotHere, format!("voter {} does not run here", call.instance));
-        let rpc = match call.kind {
-            RaftKind::Append => Rpc::Append,
-            RaftKind::Vote => Rpc::Vote,
-            RaftKind::Snapshot => Rpc::Snapshot,
-        };
+        let rpc = rpc_of(call.kind);
         let handle = if call.instance == Voter::WITNESS.0 {
-            let voter = self.0.witness.lock().clone().ok_or_else(not_here)?;
+            let voter = self.0.consensus.witness.get().ok_or_else(not_here)?;
             let answer = voter.serve(rpc, &call.payload).await;
             return answer.map(Bytes::from).map_err(|why| Refusal::new(RefusalKind::Stopped, why));
         } else if call.instance == u64::from(self.0.me().0) {
@@ -203,7 +200,7 @@ impl BeatSource for Beats {
         if !first && !self.is_due(peer, metrics.leader) {
             return None;
         }
-        let witness = engine.witness.lock().as_ref().map(|voter| voter.handle().metrics());
+        let witness = engine.consensus.witness.get().map(|voter| voter.handle().metrics());
         let standing = metrics.speaks_since_ms().map(|quorum_age_ms| {
             let db = engine.db.read();
             let log_index = metrics.last_log.unwrap_or(0);

@@ -91,8 +91,7 @@ pub(super) fn make_storage(config: &LocalConfig, identity: &Identity) -> Result<
     let dir = identity::raft_dir(&config.state_dir);
     std::fs::create_dir_all(identity::dir(&config.state_dir))
         .with_context(|| format!("cannot create {}", dir.display()))?;
-    let me = csv_raft::Identity { cluster: identity.cluster_id, voter: identity.node.0.into() };
-    csv_raft::storage::directory::create(&dir, me)?;
+    csv_raft::storage::directory::create(&dir, identity.voter())?;
     Ok(())
 }
 

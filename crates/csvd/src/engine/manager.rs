@@ -161,7 +161,7 @@ async fn keep_members(engine: &Engine, metrics: &Metrics, quorum_since_ms: u64) 
         }
     }
     let current: BTreeSet<Voter> = metrics.voter_ids().into_iter().map(Voter).collect();
-    let (able, holds_witness) = (able(engine, metrics), engine.witness.lock().is_some());
+    let (able, holds_witness) = (able(engine, metrics), engine.consensus.witness.get().is_some());
     let decision = {
         let db = engine.db.read();
         let mute_ms = |voter: Voter| metrics.followers.get(&voter.0)?.ack_age_ms;

@@ -19,10 +19,8 @@ mod arrivals;
 pub(crate) mod backup;
 pub(crate) mod check;
 mod clones;
-pub(crate) mod consensus;
 mod copies;
 pub(crate) mod fence_test;
-pub(crate) mod forced;
 pub(crate) mod forward;
 pub(crate) mod groups;
 mod growth;
@@ -43,29 +41,28 @@ pub(crate) mod removal;
 pub(crate) mod reservation;
 pub(crate) mod stop;
 mod system_disk;
-pub(crate) mod transport;
 mod trim;
 pub(crate) mod trust;
 mod version;
 pub(crate) mod volumes;
 pub(crate) mod witness;
 
+use crate::consensus::Consensus;
+use crate::consensus::transport::Net;
 use crate::node::clock::SystemClock;
-use crate::node::db::{Applier, Db};
+use crate::node::db::Db;
 use crate::node::detector::FailureDetector;
 use crate::node::events::Events;
-use crate::node::identity::{self, Identity};
+use crate::node::identity::Identity;
 use crate::node::incarnation::Incarnation;
 use crate::node::proposer::Proposer;
 use crate::node::reports::Reports;
 use crate::node::{LocalNode, NodeControl};
 use crate::san::{iscsi, multipath};
 use anyhow::{Context, Result};
-use consensus::Consensus;
 use csv_cluster::db::Node;
 use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};
 use csv_net::{Known, PeerAddr, Peers, PeersOptions, Secrets, ServerHandle, ServerOptions};
-use csv_raft::{Handle, Options, SnapshotRule, Timing};
 use csv_types::NodeId;
 use csv_types::config::LocalConfig;
 use groups::Groups;
@@ -75,7 +72,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use transport::{LocalVoter, LocalWitness, Net};
 use volumes::Volumes;
 use witness::driver::DiskWitness;
 
@@ -104,10 +100,6 @@ pub(crate) struct Engine {
     introduced: trust::Introduced,
     /// What csvfs was told last of the nodes and their password. Held while it is written, so that the newest comes last.
     shared: Mutex<(Vec<Known>, String)>,
-    /// This node's own voter, for the witness's.
-    own: LocalVoter,
-    /// The witness's voter, where it runs here.
-    pub(crate) witness: LocalWitness,
     pub(crate) disk_witness: DiskWitness,
 
     forwarded: tokio::sync::Mutex<forward::Forwarded>,
@@ -133,20 +125,6 @@ impl std::ops::Deref for Engine {
     }
 }
 
-async fn start_raft(config: &LocalConfig, identity: &Identity, db: &Db, net: Arc<Net>) -> Result<Handle> {
-    let me = csv_raft::Identity { cluster: identity.cluster_id, voter: identity.node.0.into() };
-    forced::carry_out(config, identity, me)?;
-    let options = Options {
-        storage: csv_raft::storage::directory::open(&identity::raft_dir(&config.state_dir), me)?,
-        state_machine: Box::new(Applier(db.clone())),
-        transport: net,
-        timing: Timing::default(),
-        snapshots: SnapshotRule::default(),
-        gate: None,
-    };
-    Ok(Handle::start(options).await?)
-}
-
 impl Engine {
     /// Starts everything for a node that is in a cluster.
     pub(crate) async fn start(
@@ -159,24 +137,14 @@ impl Engine {
         let config = LocalConfig { node: identity.name.clone(), ..config };
         let secrets = load_secrets(&config)?;
         let peers = Peers::new(secrets.clone(), PeersOptions::default());
-        let (witness, own): (LocalWitness, LocalVoter) = (Arc::default(), Arc::default());
-        let net = Arc::new(Net {
-            me: identity.node.0.into(),
-            node: identity.node,
-            peers: peers.clone(),
-            witness: witness.clone(),
-            own: own.clone(),
-            witness_at: Mutex::default(),
-        });
         let db = Db::new();
-        let raft = start_raft(&config, &identity, &db, net).await?;
+        let consensus = Arc::new(Consensus::start(&config, &identity, db.clone(), peers.clone()).await?);
         let nodes = trust::addresses(&db.read(), &identity.members, config.cluster_port);
         let claim = clones::Claim { identity: &identity, secrets: &secrets, nodes };
         if let Err(error) = claim.verify(&host_name, is_first_start).await {
-            raft.shutdown().await;
+            consensus.raft().shutdown().await;
             return Err(error);
         }
-        *own.lock() = Some(raft.clone());
         let (node, control) = LocalNode::new(
             config.clone(),
             identity.clone(),
@@ -186,7 +154,6 @@ impl Engine {
         )?;
         let (detector, reports) =
             (Arc::new(FailureDetector::new(node.me())), Arc::new(Reports::new(node.me())));
-        let consensus = Arc::new(Consensus::new(&identity, db.clone(), raft, peers.clone()));
         let proposer = Proposer::new(node.clone(), consensus.clone());
         let engine = Arc::new(Engine {
             proposer: proposer.clone(),
@@ -211,8 +178,6 @@ impl Engine {
             secrets,
             introduced: trust::Introduced::default(),
             shared: Mutex::default(),
-            own,
-            witness,
             disk_witness: DiskWitness::new(),
         });
         engine.open().await?;
@@ -243,16 +208,8 @@ impl Engine {
         Ok(())
     }
 
-    /// The way to the other voters, for the witness's on this node.
     pub(crate) fn witness_net(&self) -> Net {
-        Net {
-            me: VoterId::WITNESS.0,
-            node: self.identity.node,
-            peers: self.peers.clone(),
-            witness: LocalWitness::default(),
-            own: self.own.clone(),
-            witness_at: Mutex::default(),
-        }
+        Net::of_witness(self.me(), self.peers.clone(), Some(self.consensus.raft().clone()))
     }
 
     async fn listen_addr(&self) -> Result<SocketAddr> {
@@ -432,7 +389,7 @@ impl Engine {
 
     /// Waits until the others have a majority without this node and the witness that runs on it. Not for ever.
     async fn is_expendable(&self, limit: Duration) -> bool {
-        let witness = self.witness.lock().is_some();
+        let witness = self.consensus.witness.get().is_some();
         let expendable = |metrics: &csv_raft::Metrics| {
             is_expendable(self.me(), witness, &metrics.voters)
                 || may_stop_with_vote(&self.db.read(), self.me(), &metrics.voters)

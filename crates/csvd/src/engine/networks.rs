@@ -3,7 +3,8 @@
 //! A thread looks again and again. It writes this node's addresses into the database, listens at them, and chooses for each other
 //! node the way that data goes, by the beats that come from there. Who has lost one of several networks goes on by another one.
 
-use super::{Engine, clones, forced, relocation};
+use super::{Engine, clones, relocation};
+use crate::consensus::forced_start;
 use crate::node::proposer::Failed;
 use csv_api_client::model::{NetworkMember, NetworkStatus};
 use csv_cluster::db::{ClusterDb, Command, Resource};
@@ -92,7 +93,7 @@ impl Own {
                 .is_some()
             {
                 // Both hosts have started at the same time. The next csvd refuses to take part, and says why.
-                forced::start_anew();
+                forced_start::start_anew();
                 return true;
             }
             let since = *self.wrong_since.get_or_insert_with(Instant::now);

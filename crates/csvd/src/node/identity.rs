@@ -96,6 +96,10 @@ impl Identity {
         csv_sys::replace::durably(&path, serde_json::to_vec_pretty(self)?, csv_sys::replace::PUBLIC)
             .with_context(|| format!("cannot write {}", path.display()))
     }
+
+    pub(crate) fn voter(&self) -> csv_raft::Identity {
+        csv_raft::Identity { cluster: self.cluster_id, voter: self.node.0.into() }
+    }
 }
 
 /// Forgets the cluster: identity and database go aside, under a name that tells when, and are never used again by

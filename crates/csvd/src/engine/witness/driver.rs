@@ -247,7 +247,7 @@ impl Seat {
             RoleKind::Idle | RoleKind::Challenger => {}
             RoleKind::Defender => self.defend(engine),
         }
-        let voter = engine.witness.lock().clone();
+        let voter = engine.consensus.witness.get();
         if let Some(voter) = voter {
             let _in_runtime = engine.runtime.enter();
             voter.tend();

@@ -2,7 +2,7 @@
 
 use super::driver::{Message, Seat};
 use super::lun::WitnessLun;
-use super::voter::WitnessVoter;
+use crate::consensus::witness_voter::WitnessVoter;
 use crate::engine::Engine;
 use csv_cluster::db::Witness as Config;
 use csv_cluster::witness::{Effect, Input, Op, Outcome};
@@ -158,7 +158,7 @@ impl Seat {
         match started {
             Ok(voter) => {
                 let (handle, messages) = (voter.handle().clone(), self.messages.clone());
-                *engine.witness.lock() = Some(voter);
+                engine.consensus.witness.replace(Some(voter));
                 engine.runtime.spawn(async move {
                     let stop = handle.fatal().await;
                     let _ended = messages.send(Message::VoterEnded { tenure, why: format!("{stop:?}") });
@@ -173,7 +173,7 @@ impl Seat {
 
     /// From here on no answer goes out, and no write begins.
     pub(super) fn stop_voter(&mut self, engine: &Engine) {
-        let voter = engine.witness.lock().take();
+        let voter = engine.consensus.witness.replace(None);
         self.lun.revoke();
         if let Some(voter) = voter {
             let ending = async move { voter.handle().shutdown().await };

@@ -13,4 +13,3 @@ mod effects;
 pub(crate) mod lun;
 pub(crate) mod node;
 pub(crate) mod setup;
-pub(crate) mod voter;

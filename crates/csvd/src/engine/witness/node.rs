@@ -8,10 +8,10 @@
 //! Failure: when its database fails it says nothing any more; the cluster takes its vote away.
 
 use super::setup;
-use super::voter::WitnessVoter;
+use crate::consensus::transport::{Net, rpc_of};
+use crate::consensus::witness_voter::WitnessVoter;
 use crate::engine::Engine;
 use crate::engine::lifecycle::{LIMIT, ask_to_join};
-use crate::engine::transport::{LocalVoter, LocalWitness, Net};
 use crate::engine::trust::{self, Introduced};
 use crate::node::clock::unix_ms;
 use crate::node::identity::{self, Identity};
@@ -20,13 +20,11 @@ use bytes::Bytes;
 use csv_cluster::db::{ClusterDb, Command, Witness};
 use csv_cluster::quorum::VoterId as Voter;
 use csv_net::{
-    Handler, JoinGrant, Joining, Peer, PeerAddr, Peers, PeersOptions, RaftCall, RaftKind, Refusal,
-    RefusalKind, Secrets, ServerHandle, ServerOptions, Token, async_trait,
+    Handler, JoinGrant, Joining, Peer, PeerAddr, Peers, PeersOptions, RaftCall, Refusal, RefusalKind,
+    Secrets, ServerHandle, ServerOptions, Token, async_trait,
 };
-use csv_raft::Rpc;
 use csv_types::NodeId;
 use csv_types::config::LocalConfig;
-use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -157,14 +155,7 @@ pub(crate) async fn start(config: &LocalConfig, identity: Identity) -> Result<Ar
     let me = super::lun::voter(identity.cluster_id);
     let storage = csv_raft::storage::directory::open(&identity::raft_dir(&config.state_dir), me)?;
     let peers = Peers::new(secrets.clone(), PeersOptions::default());
-    let net = Net {
-        me: Voter::WITNESS.0,
-        node: WITNESS_NODE,
-        peers: peers.clone(),
-        witness: LocalWitness::default(),
-        own: LocalVoter::default(),
-        witness_at: Mutex::default(),
-    };
+    let net = Net::of_witness(WITNESS_NODE, peers.clone(), None);
     let own = secrets.me().clone();
     let named = Arc::new(move |db: &ClusterDb| is_witness_node(db, &own));
     let voter = WitnessVoter::start(storage, Arc::new(net), None, named).await?;
@@ -229,11 +220,7 @@ impl Handler for WitnessHandler {
             let text = format!("voter {} does not run here", call.instance);
             return Err(Refusal::new(RefusalKind::NotHere, text));
         }
-        let rpc = match call.kind {
-            RaftKind::Append => Rpc::Append,
-            RaftKind::Vote => Rpc::Vote,
-            RaftKind::Snapshot => Rpc::Snapshot,
-        };
+        let rpc = rpc_of(call.kind);
         let answer = self.0.voter.serve(rpc, &call.payload).await;
         answer.map(Bytes::from).map_err(|why| Refusal::new(RefusalKind::Stopped, why))
     }

@@ -1,7 +1,7 @@
 //! Raft's way to the other nodes: over their cluster services. The witness's voter runs on one node at a time; whoever
 //! calls it asks the node where it was last, then the others.
 
-use super::witness::voter::WitnessVoter;
+use super::witness_voter::WitnessVoter;
 use bytes::Bytes;
 use csv_cluster::quorum::VoterId as Voter;
 use csv_net::{CallError as NetError, Peers, RaftCall, RaftKind, RefusalKind};
@@ -11,23 +11,31 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A node's own voter.
-pub(crate) type LocalVoter = Arc<Mutex<Option<Handle>>>;
-/// The witness's voter, where it runs in this process.
-pub(crate) type LocalWitness = Arc<Mutex<Option<WitnessVoter>>>;
+/// The witness's voter, while it runs in this process.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct WitnessSlot(Arc<Mutex<Option<WitnessVoter>>>);
 
-/// See the module.
+impl WitnessSlot {
+    pub(crate) fn get(&self) -> Option<WitnessVoter> {
+        self.0.lock().clone()
+    }
+
+    pub(crate) fn replace(&self, voter: Option<WitnessVoter>) -> Option<WitnessVoter> {
+        std::mem::replace(&mut self.0.lock(), voter)
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Net {
     /// The voter that calls.
-    pub(crate) me: VoterId,
+    me: VoterId,
     /// The node on which it runs.
-    pub(crate) node: NodeId,
-    pub(crate) peers: Peers,
-    pub(crate) witness: LocalWitness,
+    node: NodeId,
+    peers: Peers,
+    witness: WitnessSlot,
     /// The node's own voter, for the witness that calls it.
-    pub(crate) own: LocalVoter,
-    pub(crate) witness_at: Mutex<Option<NodeId>>,
+    own: Option<Handle>,
+    witness_at: Mutex<Option<NodeId>>,
 }
 
 fn kind(rpc: Rpc) -> RaftKind {
@@ -49,7 +57,24 @@ fn failed(error: NetError) -> CallError {
     }
 }
 
+/// The reverse of [`kind`].
+pub(crate) fn rpc_of(kind: RaftKind) -> Rpc {
+    match kind {
+        RaftKind::Append => Rpc::Append,
+        RaftKind::Vote => Rpc::Vote,
+        RaftKind::Snapshot => Rpc::Snapshot,
+    }
+}
+
 impl Net {
+    pub(super) fn of_node(node: NodeId, peers: Peers, witness: WitnessSlot) -> Net {
+        Net { me: node.0.into(), node, peers, witness, own: None, witness_at: Mutex::default() }
+    }
+
+    pub(crate) fn of_witness(node: NodeId, peers: Peers, own: Option<Handle>) -> Net {
+        Net { me: Voter::WITNESS.0, own, ..Net::of_node(node, peers, WitnessSlot::default()) }
+    }
+
     async fn ask(
         &self,
         node: NodeId,
@@ -63,8 +88,7 @@ impl Net {
     }
 
     async fn ask_own(&self, rpc: Rpc, payload: &Bytes) -> Result<Vec<u8>, CallError> {
-        let handle = self.own.lock().clone();
-        match handle {
+        match &self.own {
             Some(handle) => {
                 handle.serve(rpc, payload).await.map_err(|error| CallError::Remote(error.to_string()))
             }
@@ -73,8 +97,7 @@ impl Net {
     }
 
     async fn ask_witness(&self, rpc: Rpc, payload: Bytes, timeout: Duration) -> Result<Vec<u8>, CallError> {
-        let here = self.witness.lock().clone();
-        if let Some(voter) = here {
+        if let Some(voter) = self.witness.get() {
             return voter.serve(rpc, &payload).await.map_err(CallError::Remote);
         }
         let last = *self.witness_at.lock();

@@ -4,9 +4,13 @@
 //! one, up to its time limit. An outcome that is not known is reported as such; every command of the engine may be
 //! repeated, because the database refuses what is out of date.
 
+pub(crate) mod forced_start;
+pub(crate) mod transport;
+pub(crate) mod witness_voter;
+
 use crate::node::clock::{boot_ms, unix_ms};
-use crate::node::db::Db;
-use crate::node::identity::Identity;
+use crate::node::db::{Applier, Db};
+use crate::node::identity::{self, Identity};
 use crate::node::proposer::{Failed, RETRY_PAUSE, ReplicatedLog};
 use crate::node::rpc::AskNode;
 use csv_cluster::clock::ClusterClock;
@@ -14,11 +18,15 @@ use csv_cluster::db::{Applied, ClusterDb, Command, Envelope, Witness, decode_ans
 use csv_cluster::quorum::VoterId;
 use csv_net::{CallError, Peers, ProposeRefusal, RefusalKind, async_trait};
 use csv_node_tools::check::NodeRequest;
-use csv_raft::{Handle, ProposeError, RaftNode};
+use csv_raft::storage::directory;
+use csv_raft::{Handle, Options, ProposeError, RaftNode, SnapshotRule, Timing};
 use csv_types::NodeId;
+use csv_types::config::LocalConfig;
 use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use transport::{Net, WitnessSlot};
 
 /// One try; a leader that has lost its majority answers nothing.
 const TRY_MAX: Duration = Duration::from_secs(3);
@@ -42,6 +50,7 @@ pub(crate) struct Consensus {
     db: Db,
     raft: Handle,
     peers: Peers,
+    pub(crate) witness: WitnessSlot,
     /// Locked after the database.
     clock: Mutex<ClusterClock>,
     /// Held while a witness is being set, so that the leader does not add one meanwhile.
@@ -49,18 +58,30 @@ pub(crate) struct Consensus {
 }
 
 impl Consensus {
-    pub(super) fn new(identity: &Identity, db: Db, raft: Handle, peers: Peers) -> Consensus {
-        let (me, name, clock) =
-            (identity.node, identity.name.clone(), Mutex::new(ClusterClock::new(unix_ms(), boot_ms())));
-        Consensus { me, name, db, raft, peers, clock, changing_witness: Default::default() }
+    /// Opens the log, and replays it into `db`.
+    pub(crate) async fn start(
+        config: &LocalConfig,
+        identity: &Identity,
+        db: Db,
+        peers: Peers,
+    ) -> anyhow::Result<Consensus> {
+        let (me, name, witness) = (identity.node, identity.name.clone(), WitnessSlot::default());
+        forced_start::carry_out(config, identity, identity.voter())?;
+        let options = Options {
+            storage: directory::open(&identity::raft_dir(&config.state_dir), identity.voter())?,
+            state_machine: Box::new(Applier(db.clone())),
+            transport: Arc::new(Net::of_node(me, peers.clone(), witness.clone())),
+            timing: Timing::default(),
+            snapshots: SnapshotRule::default(),
+            gate: None,
+        };
+        let raft = Handle::start(options).await?;
+        let clock = Mutex::new(ClusterClock::new(unix_ms(), boot_ms()));
+        Ok(Consensus { me, name, db, raft, peers, witness, clock, changing_witness: Default::default() })
     }
 
     pub(crate) fn raft(&self) -> &Handle {
         &self.raft
-    }
-
-    pub(crate) fn peers(&self) -> &Peers {
-        &self.peers
     }
 
     /// As [`Consensus::propose`], for an administrator: when this returns, what the command did can be seen here. A node that does not lead
@@ -75,7 +96,7 @@ impl Consensus {
 
     /// The index up to which commands may have been acknowledged. A leader knows it while its lease lasts, and once it has applied
     /// what earlier leaders committed.
-    pub(super) async fn acknowledged(&self) -> Result<Option<u64>, String> {
+    pub(crate) async fn acknowledged(&self) -> Result<Option<u64>, String> {
         let metrics = self.raft.wait_for(SPEAK_MAX, |metrics| metrics.speaks_since_ms().is_some()).await;
         let applied =
             metrics.map_err(|_| format!("{} cannot confirm that it is the leader", self.name))?.applied;
@@ -277,13 +298,10 @@ mod tests {
         let (peers, db) = (Peers::new(secrets.into(), Default::default()), Db::new());
         let config: csv_types::config::LocalConfig =
             serde_json::from_value(serde_json::json!({ "state_dir": dir.path() })).unwrap();
-        crate::engine::lifecycle::make_storage(&config, &identity).unwrap();
-        let (witness, own, witness_at) = Default::default();
-        let net =
-            crate::engine::transport::Net { me: 1, node, peers: peers.clone(), witness, own, witness_at };
-        let raft = crate::engine::start_raft(&config, &identity, &db, net.into()).await.unwrap();
-        let (consensus, command) =
-            (Consensus::new(&identity, db, raft, peers), Command::Property { key: "k".into(), value: None });
+        std::fs::create_dir(identity::dir(dir.path())).unwrap();
+        directory::create(&identity::raft_dir(dir.path()), identity.voter()).unwrap();
+        let consensus = Consensus::start(&config, &identity, db, peers).await.unwrap();
+        let command = Command::Property { key: "k".into(), value: None };
         assert!(matches!(consensus.propose(command.clone(), Duration::ZERO).await, Err(Failed::NoLeader(_))));
         let voter = csv_raft::RaftNode { name: "n1".into(), addr: String::new() };
         consensus.raft().initialize([(1, voter)].into()).await.unwrap();
