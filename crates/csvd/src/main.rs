@@ -112,7 +112,7 @@ fn collect(daemon: &Daemon) {
         for agent in engine.volumes.all() {
             agent.volume.collect_news(&daemon.events);
         }
-        daemon.block_on(engine.forward_events());
+        daemon.block_on(engine.forwarder.forward());
     }
 }
 

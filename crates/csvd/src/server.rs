@@ -8,6 +8,7 @@ mod renewal;
 
 use crate::daemon::Daemon;
 use crate::engine::agent::Agent;
+use crate::engine::fence_request::fence_node;
 use crate::engine::{Engine, check};
 use crate::requests;
 use crate::supervisor::{Order, Supervisor};
@@ -169,7 +170,14 @@ impl Server {
             }
             Request::Fence { volume, node, reason, .. } => {
                 let engine = self.daemon.engine()?;
-                self.daemon.block_on(engine.have_fenced(volume, *node, reason, FENCE_LIMIT))?;
+                self.daemon.block_on(fence_node(
+                    &engine,
+                    &engine.proposer,
+                    volume,
+                    *node,
+                    reason,
+                    FENCE_LIMIT,
+                ))?;
                 Ok(Answer::Ok)
             }
             Request::News { volume } => {

@@ -1,7 +1,8 @@
 //! Keeps the database's record of file system damage in step with what the owner's csvfs reports.
 
+use crate::node::events::new_event;
 use csv_cluster::db::volume::health::{damage, damage_key, move_refusal, repair_advice};
-use csv_cluster::db::{ClusterDb, Command, EventKind, NewEvent, VolumeState};
+use csv_cluster::db::{ClusterDb, Command, EventKind, VolumeState};
 use csv_types::NodeId;
 use csv_types::admin::{FsHealth, RoleKind, RoleStatus};
 
@@ -20,15 +21,8 @@ pub(super) fn record(
         (FsHealth::Checked { epoch }, Some(_)) if owns(*epoch) => vec![property(None)],
         (FsHealth::Damaged { epoch, what }, None) if owns(*epoch) => {
             let what = format!("{what} on {}", db.node_name(me));
-            let kind = EventKind::VolumeDamaged;
-            let event = NewEvent {
-                id: kind.id(),
-                at_unix_ms: now_unix_ms,
-                node: Some(me),
-                subject: name.to_owned(),
-                level: kind.level(),
-                message: format!("the file system of {name} is damaged: {what}; {}", repair_advice(name)),
-            };
+            let message = format!("the file system of {name} is damaged: {what}; {}", repair_advice(name));
+            let event = new_event(EventKind::VolumeDamaged, now_unix_ms, Some(me), name, message);
             vec![property(Some(what)), Command::EventAdd { events: vec![event] }]
         }
         (FsHealth::Checked { .. } | FsHealth::Damaged { .. }, _) => Vec::new(),

@@ -7,7 +7,8 @@ use super::groups::outside;
 use super::lifecycle::new_secrets;
 use super::witness::node;
 use crate::node::clock::unix_ms;
-use csv_cluster::db::{ClusterDb, Command, EventKind, NewEvent, NodeState, Witness};
+use crate::node::events::new_event;
+use csv_cluster::db::{ClusterDb, Command, EventKind, NodeState, Witness};
 use csv_cluster::failover::{View, plan};
 use csv_cluster::groups::manager::GroupView;
 use csv_cluster::membership::{Heartbeats, Input, Observer, verdicts};
@@ -204,14 +205,7 @@ async fn keep_witness(engine: &Engine, metrics: &Metrics) -> Result<(), String> 
 }
 
 async fn tell_voters(engine: &Engine, reason: String) {
-    let event = NewEvent {
-        id: EventKind::VotersChanged.id(),
-        at_unix_ms: unix_ms(),
-        node: None,
-        subject: engine.identity.cluster_name.clone(),
-        level: EventKind::VotersChanged.level(),
-        message: reason,
-    };
+    let event = new_event(EventKind::VotersChanged, unix_ms(), None, &engine.identity.cluster_name, reason);
     carry_out(engine, vec![Command::EventAdd { events: vec![event] }]).await;
 }
 

@@ -20,8 +20,8 @@ pub(crate) mod backup;
 pub(crate) mod check;
 mod clones;
 mod copies;
+pub(crate) mod fence_request;
 pub(crate) mod fence_test;
-pub(crate) mod forward;
 pub(crate) mod groups;
 mod growth;
 pub(crate) mod handler;
@@ -53,6 +53,7 @@ use crate::node::clock::SystemClock;
 use crate::node::db::Db;
 use crate::node::detector::FailureDetector;
 use crate::node::events::Events;
+use crate::node::forwarder::EventForwarder;
 use crate::node::identity::Identity;
 use crate::node::incarnation::Incarnation;
 use crate::node::proposer::Proposer;
@@ -88,6 +89,7 @@ fn load_secrets(config: &LocalConfig) -> Result<Arc<Secrets>> {
 /// See the module.
 pub(crate) struct Engine {
     pub(crate) node: LocalNode,
+    pub(crate) forwarder: Arc<EventForwarder>,
     pub(crate) proposer: Proposer,
     pub(crate) peers: Peers,
     pub(crate) reports: Arc<Reports>,
@@ -102,7 +104,6 @@ pub(crate) struct Engine {
     shared: Mutex<(Vec<Known>, String)>,
     pub(crate) disk_witness: DiskWitness,
 
-    forwarded: tokio::sync::Mutex<forward::Forwarded>,
     /// The manager looks again.
     planning: tokio::sync::Notify,
 
@@ -156,6 +157,7 @@ impl Engine {
             (Arc::new(FailureDetector::new(node.me())), Arc::new(Reports::new(node.me())));
         let proposer = Proposer::new(node.clone(), consensus.clone());
         let engine = Arc::new(Engine {
+            forwarder: Arc::new(EventForwarder::new(node.clone(), proposer.clone())),
             proposer: proposer.clone(),
             reports: reports.clone(),
             volumes: Volumes::new(&config),
@@ -163,7 +165,6 @@ impl Engine {
             consensus: consensus.clone(),
             peers: peers.clone(),
             detector: detector.clone(),
-            forwarded: tokio::sync::Mutex::new(forward::Forwarded::up_to(events.set_node(identity.node))),
             planning: tokio::sync::Notify::new(),
 
             routes: networks::Routes::default(),

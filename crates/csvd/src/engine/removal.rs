@@ -8,11 +8,12 @@
 use super::Engine;
 use super::agent::Agent;
 use super::reservation::Fencing;
+use crate::node::events::new_event;
 use crate::node::rpc::AskNode;
 use crate::san::multipath;
 use anyhow::{Context, Result, bail};
 use csv_cluster::agent::Outcome;
-use csv_cluster::db::{Command, Event, EventKind, NewEvent, Volume, parse_own_key, reservation_key};
+use csv_cluster::db::{Command, Event, EventKind, Volume, parse_own_key, reservation_key};
 use csv_cluster::failover::PathState;
 use csv_lun::witness;
 use csv_node_tools::check::NodeRequest;
@@ -135,14 +136,7 @@ fn unreached(engine: &Engine, volume: &Volume) -> String {
 }
 
 async fn tell_left(engine: &Engine, name: &str, kind: EventKind, message: String) {
-    let event = NewEvent {
-        id: kind.id(),
-        at_unix_ms: engine.proposer.cluster_ms(),
-        node: Some(engine.me()),
-        subject: name.to_owned(),
-        level: kind.level(),
-        message,
-    };
+    let event = new_event(kind, engine.proposer.cluster_ms(), Some(engine.me()), name, message);
     if let Err(error) =
         engine.proposer.propose(Command::EventAdd { events: vec![event] }, PROPOSE_LIMIT).await
     {

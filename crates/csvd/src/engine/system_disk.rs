@@ -2,8 +2,9 @@
 
 use super::Engine;
 use crate::node::clock::unix_ms;
+use crate::node::events::new_event;
 use crate::node::proposer::Failed;
-use csv_cluster::db::{Command, EventKind, NewEvent};
+use csv_cluster::db::{Command, EventKind};
 use csv_cluster::failover::DiskSpace;
 use csv_raft::Stop;
 use std::path::Path;
@@ -26,16 +27,10 @@ pub(super) async fn announce_failure(engine: Arc<Engine>) {
     let Stop::Fatal(why) = engine.consensus.raft().fatal().await else { return };
     let (node, name) = (engine.me(), engine.identity.name.clone());
     let reason = format!("its database has stopped: {why}");
-    let event = NewEvent {
-        id: EventKind::SelfFenced.id(),
-        at_unix_ms: unix_ms(),
-        node: Some(node),
-        level: EventKind::SelfFenced.level(),
-        message: format!(
-            "{name} has stopped its I/O because {reason}; free space or repair its system disk, then restart csvd"
-        ),
-        subject: name,
-    };
+    let message = format!(
+        "{name} has stopped its I/O because {reason}; free space or repair its system disk, then restart csvd"
+    );
+    let event = new_event(EventKind::SelfFenced, unix_ms(), Some(node), &name, message);
     // The leader may have declared the node down already, and then keeps its own reason.
     let down = Command::NodeDown { node, incarnation: engine.incarnation(), reason, planned: false };
     for command in [down, Command::EventAdd { events: vec![event] }] {

@@ -6,6 +6,7 @@
 //! failure is logged: events never stop the daemon, nor does a slow disk ([`csv_sys::events`]).
 
 use super::clock::unix_ms;
+use csv_cluster::db::{EventKind, NewEvent};
 use csv_sys::events::{EventFile, moved_away};
 use csv_types::NodeId;
 use csv_types::admin::Event;
@@ -143,6 +144,17 @@ impl EventLog {
     fn after(&self, after: u64) -> Vec<Event> {
         self.ring.iter().filter(|event| event.seq > after).cloned().collect()
     }
+}
+
+/// An event for the cluster's log.
+pub(crate) fn new_event(
+    kind: EventKind,
+    at_unix_ms: u64,
+    node: Option<NodeId>,
+    subject: &str,
+    message: String,
+) -> NewEvent {
+    NewEvent { id: kind.id(), at_unix_ms, node, subject: subject.to_owned(), level: kind.level(), message }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ pub(crate) mod contact;
 pub(crate) mod db;
 pub(crate) mod detector;
 pub(crate) mod events;
+pub(crate) mod forwarder;
 pub(crate) mod identity;
 pub(crate) mod incarnation;
 pub(crate) mod proposer;

@@ -591,7 +591,7 @@ impl Driver {
     }
 
     pub(super) fn event(&self, subject: &str, kind: EventKind, text: String) {
-        self.engine.event(subject, crate::engine::forward::local_kind(kind), text);
+        self.engine.event(subject, crate::node::forwarder::local_kind(kind), text);
     }
 
     fn publish(&mut self) {

@@ -58,7 +58,7 @@ async fn tell_group(engine: &Engine, name: &str, told: Told, sent: &mut Sent) {
     }
     // Whoever waits for a stop also learns what has happened during it, such as a forced power-off.
     if told.released || told.resources.values().any(|status| status.state == ResourceState::Offline) {
-        engine.forward_events().await;
+        engine.forwarder.forward().await;
     }
     for command in commands {
         if let Err(error) = engine.proposer.propose(command, PROPOSE_LIMIT).await {

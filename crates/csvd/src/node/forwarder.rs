@@ -1,10 +1,10 @@
-//! Events of this node that concern everybody go into the cluster's log; and fences that a coordinator asks for.
+//! Copies this node's events of general interest to the cluster's log.
 
-use super::Engine;
-use crate::node::clock::unix_ms;
-use anyhow::{Context, Result, bail};
-use csv_cluster::db::{Command, EventKind, MemberState, NewEvent};
-use csv_types::NodeId;
+use super::LocalNode;
+use super::clock::unix_ms;
+use super::events::new_event;
+use super::proposer::Proposer;
+use csv_cluster::db::{Command, EventKind, NewEvent};
 use csv_types::admin::Event;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,16 +49,10 @@ const REPEAT_MS: u64 = 60_000;
 
 /// How far the cluster knows this node's events.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Forwarded {
+struct Forwarded {
     /// Number of the last one.
-    pub(crate) last: u64,
+    last: u64,
     repeats: Repeats,
-}
-
-impl Forwarded {
-    pub(crate) fn up_to(last: u64) -> Forwarded {
-        Forwarded { last, ..Forwarded::default() }
-    }
 }
 
 /// Keeps [`REPEATED`] events from filling the cluster's log. What is held back is summed up.
@@ -116,21 +110,34 @@ impl Repeats {
 }
 
 /// What an event about a resource is called in this node's log.
-pub(super) fn local_kind(kind: EventKind) -> &'static str {
+pub(crate) fn local_kind(kind: EventKind) -> &'static str {
     let names = ["resource-restarted", "resource-hung", "resource-host-ended", "resource-note"];
     let known = names.into_iter().find(|name| kind_of(name) == Some(kind));
     known.unwrap_or("resource-warning")
 }
 
-impl Engine {
+#[derive(Debug)]
+pub(crate) struct EventForwarder {
+    node: LocalNode,
+    proposer: Proposer,
+    forwarded: tokio::sync::Mutex<Forwarded>,
+}
+
+impl EventForwarder {
+    /// Events from before this call are not forwarded.
+    pub(crate) fn new(node: LocalNode, proposer: Proposer) -> EventForwarder {
+        let forwarded = Forwarded { last: node.events.set_node(node.me()), ..Forwarded::default() }.into();
+        EventForwarder { node, proposer, forwarded }
+    }
+
     /// Gives new events to the cluster. What cannot be given now is given the next time.
-    pub(crate) async fn forward_events(&self) {
-        if self.quorum.cut_off().is_some() {
+    pub(crate) async fn forward(&self) {
+        if self.node.quorum.cut_off().is_some() {
             return;
         }
         let mut known = self.forwarded.lock().await;
         let mut forwarded = known.clone();
-        let news = self.events.after(forwarded.last);
+        let news = self.node.events.after(forwarded.last);
         let held_back = forwarded.repeats.due(unix_ms());
         let held_back = held_back.into_iter().map(|event| self.as_new_event(&event)).collect();
         if !self.add_events(held_back).await {
@@ -153,7 +160,7 @@ impl Engine {
     async fn add_events(&self, events: Vec<Option<NewEvent>>) -> bool {
         // An earlier attempt that timed out may have been committed since.
         let is_new = |new: &NewEvent| {
-            !self.db.read().events.after(0).any(|old| {
+            !self.node.db.read().events.after(0).any(|old| {
                 (old.at_unix_ms, old.node, &old.subject, &old.message)
                     == (new.at_unix_ms, new.node, &new.subject, &new.message)
             })
@@ -164,64 +171,22 @@ impl Engine {
 
     fn as_new_event(&self, event: &Event) -> Option<NewEvent> {
         let kind = kind_of(&event.kind)?;
-        let name = &self.identity.name;
-        Some(NewEvent {
-            id: kind.id(),
-            at_unix_ms: event.unix_ms,
-            node: Some(self.me()),
-            subject: if event.volume.is_empty() { name.clone() } else { event.volume.clone() },
-            level: kind.level(),
-            message: format!("{name}: {}", event.message),
-        })
-    }
-
-    /// A coordinator wants a node fenced. Returns when the majority has decided it and it is done.
-    pub(crate) async fn have_fenced(
-        &self,
-        name: &str,
-        node: NodeId,
-        reason: &str,
-        limit: Duration,
-    ) -> Result<()> {
-        let deadline = tokio::time::Instant::now() + limit;
-        // The log here may be behind, since the system disk is slow, and know nothing of the key that the node has by now.
-        if !self.proposer.comes_back(self.proposer.next_mark()).await {
-            bail!(
-                "cannot determine the key of node {node}: a quorum is not responding, or the local log lags behind"
-            );
-        }
-        let mut changes = self.db.changes();
-        let (epoch, generation) = {
-            let db = self.db.read();
-            let volume = db.volumes.get(name).with_context(|| format!("there is no volume {name}"))?;
-            if volume.owner != Some(self.me()) {
-                bail!("this node no longer coordinates {name}");
-            }
-            // Without a key it cannot write the LUN by itself.
-            let Some(member) = volume.members.get(&node) else { return Ok(()) };
-            (volume.epoch, member.generation)
-        };
-        let (name, reason) = (name.to_owned(), reason.to_owned());
-        let command = Command::VolumeFence { name: name.clone(), epoch, node, generation, reason };
-        self.proposer.propose(command, PROPOSE_LIMIT).await?;
-        loop {
-            {
-                let db = self.db.read();
-                let member = db.volumes.get(&name).and_then(|volume| volume.members.get(&node));
-                if member.is_none_or(|m| m.generation != generation || m.state == MemberState::Fenced) {
-                    return Ok(());
-                }
-            }
-            if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
-                bail!("fencing of node {node} was ordered but did not complete within {} s", limit.as_secs());
-            }
-        }
+        let name = &self.node.identity.name;
+        let subject = if event.volume.is_empty() { name } else { &event.volume };
+        Some(new_event(
+            kind,
+            event.unix_ms,
+            Some(self.node.me()),
+            subject,
+            format!("{name}: {}", event.message),
+        ))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use csv_types::NodeId;
 
     fn event(kind: &str, volume: &str, unix_ms: u64) -> Event {
         let message = format!("at {unix_ms}");
