@@ -2,8 +2,9 @@
 
 use crate::consensus::forced_start;
 use crate::engine::groups::end_hosts_of_a_former_life;
-use crate::engine::witness::node::{self, WITNESS_NODE, WitnessNode};
+use crate::engine::witness::node::{self, WitnessNode};
 use crate::engine::{Engine, Reservation, backup, lifecycle, stop};
+use crate::network::trust::WITNESS_NODE;
 use crate::node::clock::unix_ms;
 use crate::node::events::Events;
 use crate::node::identity::{self, Identity};

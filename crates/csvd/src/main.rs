@@ -12,6 +12,7 @@ mod console_address;
 mod daemon;
 mod directories;
 mod engine;
+mod network;
 mod node;
 mod requests;
 mod san;

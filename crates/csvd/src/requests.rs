@@ -6,7 +6,7 @@ use crate::engine::groups::{outside, properties};
 use crate::engine::luns::Looker;
 use crate::engine::volumes::NOT_SHARED;
 use crate::engine::witness::{node, setup};
-use crate::engine::{Engine, backup, check, open_files, relocation, removal};
+use crate::engine::{Engine, backup, check, open_files, removal};
 use crate::node::proposer::Failed;
 use crate::node::rpc::AskNode;
 use anyhow::{Context, Result, bail};
@@ -73,7 +73,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
             reply(ask, |ask| daemon.block_on(engine()?.task_progress(ask.node)).map_err(anyhow::Error::msg))
         }
         Is::History(ask) => reply(ask, |ask| history(daemon, ask)),
-        Is::Networks(ask) => reply(ask, |_| Ok(engine()?.network_status())),
+        Is::Networks(ask) => reply(ask, |_| Ok(engine()?.routes.status())),
         Is::BalanceDryRun(ask) => reply(ask, |_| Ok(outside::balance_dry_run(&*engine()?))),
         Is::Control(ask) => reply(ask, |ask| {
             daemon.block_on(outside::control_resource(&engine()?, &ask.resource, ask.verb, ask.arguments))
@@ -106,9 +106,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::FenceTest(ask) => {
             reply(ask, |ask| daemon.block_on(check::fence_test_on(&*engine()?, ask.node, ask.step)))
         }
-        Is::Reconnect(ask) => {
-            reply(ask, |ask| Ok(daemon.block_on(relocation::reconnect(&*engine()?, ask.addrs))))
-        }
+        Is::Reconnect(ask) => reply(ask, |ask| Ok(daemon.block_on(engine()?.book.reconnect(ask.addrs)))),
     }
 }
 

@@ -42,7 +42,7 @@ impl Engine {
 
     async fn ask_machine(self: Arc<Self>, node: NodeId) {
         let addrs: Vec<SocketAddr> =
-            self.addresses().get(&node).map(|peer| peer.all().collect()).unwrap_or_default();
+            self.book.addresses().get(&node).map(|peer| peer.all().collect()).unwrap_or_default();
         for addr in addrs {
             let Some(said) = ask(addr).await else { continue };
             let (from, at_ms) = (node, self.quorum.now_ms());

@@ -815,7 +815,7 @@ impl Agent {
 
     fn follow(&self, engine: &Engine, epoch: Epoch, owner: NodeId, unregistered: bool) -> Result<()> {
         let (owner, nodes) = {
-            let nodes = engine.node_configs(&engine.db.read());
+            let nodes = engine.routes.node_configs(&engine.db.read());
             (nodes.iter().find(|node| node.id == owner).cloned(), nodes)
         };
         let owner = owner.context("the owner is not a member of the cluster")?;
@@ -982,7 +982,7 @@ impl Agent {
             epoch,
             volume_id: db.volumes.get(&self.volume.name).map(|volume| volume.id),
             key: self.volume_key(engine, &db),
-            nodes: engine.node_configs(&db),
+            nodes: engine.routes.node_configs(&db),
             feature_level: db.feature_level,
             gone,
             certain,
@@ -1029,7 +1029,10 @@ impl Agent {
         };
         let now = {
             let db = engine.db.read();
-            (role, RoleOrder::Nodes { nodes: engine.node_configs(&db), feature_level: db.feature_level })
+            (
+                role,
+                RoleOrder::Nodes { nodes: engine.routes.node_configs(&db), feature_level: db.feature_level },
+            )
         };
         if memory.told_nodes.as_ref() != Some(&now) && self.order(now.1.clone()).is_ok() {
             memory.told_nodes = Some(now);

@@ -3,10 +3,11 @@
 //! A check changes nothing: it reads labels, and sends pings over the connections that are there anyhow. A node that does
 //! not answer in time is a fact, not an error.
 
+use super::Engine;
 use super::groups::{migrate, outside};
 use super::lifecycle::VERSION;
 use super::witness::setup;
-use super::{Engine, trust};
+use crate::network::trust;
 use crate::node::clock::unix_ms;
 use crate::node::rpc::AskNode;
 use crate::san::iscsi;
@@ -23,7 +24,6 @@ use csv_node_tools::fence_test::{Reply, STEP_LIMIT, Step};
 use csv_types::admin::{Answer, LockRow, Request};
 use csv_types::config::PORTS_PER_VOLUME;
 use csv_types::{NodeId, VolumeId};
-use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -93,7 +93,7 @@ pub(crate) async fn answer_node(engine: &Arc<Engine>, request_json: &[u8]) -> Re
             json(serde_json::to_vec(&iscsi::reads_lun(engine, &volume).await))
         }
         NodeRequest::HasReleased { volume } => json(serde_json::to_vec(&!engine.volumes.uses(&volume))),
-        NodeRequest::Addresses => json(serde_json::to_vec(&engine.relocations.addresses(engine))),
+        NodeRequest::Addresses => json(serde_json::to_vec(&engine.book.with_hints())),
         NodeRequest::Clients { resource, connections } => {
             engine.groups.clients.remember(resource, connections);
             json(serde_json::to_vec(&()))
@@ -317,11 +317,6 @@ async fn ping(engine: &Engine, node: NodeId) -> LinkFacts {
     let (rtt_us, clock_ahead_ms) = best.unwrap_or_default();
     let beats_by_tcp = engine.peers.status().get(&node).is_some_and(|peer| peer.datagrams_lost);
     LinkFacts::Good { rtt_us, rtt_us_max: worst, clock_ahead_ms, beats_by_tcp }
-}
-
-/// A request as it goes over the network.
-pub(crate) fn to_bytes(request: &impl Serialize) -> Result<Bytes, String> {
-    serde_json::to_vec(request).map(Bytes::from).map_err(|error| error.to_string())
 }
 
 fn samba(asker: &host::Asker) -> Option<String> {

@@ -1,9 +1,9 @@
 //! What other nodes ask of this one, and the beats that it sends.
 
 use super::local::disk_is_lost;
-use super::witness::node::{WITNESS_NODE, is_witness_node};
-use super::{Engine, check, trust};
+use super::{Engine, check};
 use crate::consensus::transport::rpc_of;
+use crate::network::trust;
 use crate::node::clock::boot_ms;
 use crate::node::contact::vouches;
 use bytes::Bytes;
@@ -82,23 +82,14 @@ impl Beats {
     }
 }
 
-/// Whether the peer has the key of a node of this cluster, or of its witness node.
-pub(super) fn is_member(engine: &Engine, peer: &Peer) -> bool {
-    let db = engine.db.read();
-    if peer.node_id == WITNESS_NODE {
-        return is_witness_node(&db, peer);
-    }
-    engine.introduced.knows(&db, &engine.identity.members, peer)
-}
-
 #[async_trait]
 impl Handler for NodeHandler {
     fn allowed(&self, peer: &Peer) -> bool {
-        is_member(&self.0, peer)
+        self.0.book.is_member(peer)
     }
 
     fn connected(&self, peer: &Peer, from: std::net::IpAddr) {
-        super::relocation::seen(&self.0, peer.node_id, from);
+        self.0.book.seen(peer.node_id, from);
     }
 
     fn speaks_for(&self, peer: &Peer, voter: VoterId) -> bool {

@@ -71,8 +71,7 @@ impl Engine {
                 });
             }
             self.renew_incarnation_aside();
-            let engine = self.clone();
-            self.introduced.ask(&self.peers, move |text| engine.event("", "nobody-known", text));
+            self.book.identify_callers();
         }
     }
 

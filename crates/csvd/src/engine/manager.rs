@@ -149,6 +149,7 @@ async fn carry_out(engine: &Engine, commands: Vec<Command>) {
 async fn keep_members(engine: &Engine, metrics: &Metrics, quorum_since_ms: u64) -> Result<bool, String> {
     let text = |error: csv_raft::ProposeError| error.to_string();
     let wanted: BTreeMap<u64, RaftNode> = engine
+        .book
         .addresses()
         .into_iter()
         .filter(|(node, _)| engine.db.read().nodes.contains_key(node))

@@ -18,7 +18,6 @@ pub(crate) mod agent;
 mod arrivals;
 pub(crate) mod backup;
 pub(crate) mod check;
-mod clones;
 mod copies;
 pub(crate) mod fence_request;
 pub(crate) mod fence_test;
@@ -33,22 +32,25 @@ pub(crate) mod lifecycle;
 pub(crate) mod local;
 pub(crate) mod luns;
 pub(crate) mod manager;
-pub(crate) mod networks;
 pub(crate) mod open_files;
 mod registrations;
-pub(crate) mod relocation;
 pub(crate) mod removal;
 pub(crate) mod reservation;
 pub(crate) mod stop;
 mod system_disk;
 mod trim;
-pub(crate) mod trust;
 mod version;
 pub(crate) mod volumes;
 pub(crate) mod witness;
 
 use crate::consensus::Consensus;
 use crate::consensus::transport::Net;
+use crate::network::address_book::AddressBook;
+use crate::network::listener::{self, Listener};
+use crate::network::own_address::{AddressAdvice, AddressWatch};
+use crate::network::routes::Routes;
+use crate::network::secrets::{self, SharedSecrets};
+use crate::network::{self, clones, trust};
 use crate::node::clock::SystemClock;
 use crate::node::db::Db;
 use crate::node::detector::FailureDetector;
@@ -58,18 +60,15 @@ use crate::node::identity::Identity;
 use crate::node::incarnation::Incarnation;
 use crate::node::proposer::Proposer;
 use crate::node::reports::Reports;
-use crate::node::{LocalNode, NodeControl};
+use crate::node::{Callback, LocalNode, NodeControl};
 use crate::san::{iscsi, multipath};
-use anyhow::{Context, Result};
-use csv_cluster::db::Node;
+use anyhow::Result;
 use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};
-use csv_net::{Known, PeerAddr, Peers, PeersOptions, Secrets, ServerHandle, ServerOptions};
+use csv_net::{Peers, PeersOptions, Secrets, ServerOptions};
 use csv_types::NodeId;
 use csv_types::config::LocalConfig;
 use groups::Groups;
-use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -79,16 +78,10 @@ use witness::driver::DiskWitness;
 /// For the vote of a node that stops to be taken.
 const VOTE_LIMIT: Duration = Duration::from_secs(5);
 
-fn load_secrets(config: &LocalConfig) -> Result<Arc<Secrets>> {
-    let secrets = Secrets::load(&config.secrets_dir);
-    secrets
-        .map(Arc::new)
-        .with_context(|| format!("the node's secrets in {} cannot be used", config.secrets_dir.display()))
-}
-
 /// See the module.
 pub(crate) struct Engine {
     pub(crate) node: LocalNode,
+    pub(crate) book: Arc<AddressBook>,
     pub(crate) forwarder: Arc<EventForwarder>,
     pub(crate) proposer: Proposer,
     pub(crate) peers: Peers,
@@ -99,23 +92,20 @@ pub(crate) struct Engine {
     pub(crate) consensus: Arc<Consensus>,
     pub(crate) detector: Arc<FailureDetector>,
     secrets: Arc<Secrets>,
-    introduced: trust::Introduced,
-    /// What csvfs was told last of the nodes and their password. Held while it is written, so that the newest comes last.
-    shared: Mutex<(Vec<Known>, String)>,
+    shared: SharedSecrets,
     pub(crate) disk_witness: DiskWitness,
 
     /// The manager looks again.
     planning: tokio::sync::Notify,
 
-    pub(crate) routes: networks::Routes,
-    relocations: relocation::Relocations,
-    address_advice: networks::AddressAdvice,
+    pub(crate) routes: Arc<Routes>,
+    address_advice: AddressAdvice,
     /// Nodes of which it is being asked whether only their csvd has ended.
     doubted: absent::Doubted,
     /// It is being looked whether this node may begin a new life.
     renewing: AtomicBool,
 
-    server: tokio::sync::Mutex<Option<ServerHandle>>,
+    listener: Arc<Listener>,
 }
 
 impl std::ops::Deref for Engine {
@@ -136,7 +126,7 @@ impl Engine {
         let (host_name, is_first_start) = (config.node.clone(), !Incarnation::exists(&config.run_dir));
         // By default it was the machine's, which may have another one by now.
         let config = LocalConfig { node: identity.name.clone(), ..config };
-        let secrets = load_secrets(&config)?;
+        let secrets = secrets::load(&config)?;
         let peers = Peers::new(secrets.clone(), PeersOptions::default());
         let db = Db::new();
         let consensus = Arc::new(Consensus::start(&config, &identity, db.clone(), peers.clone()).await?);
@@ -157,6 +147,7 @@ impl Engine {
             (Arc::new(FailureDetector::new(node.me())), Arc::new(Reports::new(node.me())));
         let proposer = Proposer::new(node.clone(), consensus.clone());
         let engine = Arc::new(Engine {
+            book: Arc::new(AddressBook::new(node.clone(), peers.clone(), detector.clone())),
             forwarder: Arc::new(EventForwarder::new(node.clone(), proposer.clone())),
             proposer: proposer.clone(),
             reports: reports.clone(),
@@ -167,18 +158,16 @@ impl Engine {
             detector: detector.clone(),
             planning: tokio::sync::Notify::new(),
 
-            routes: networks::Routes::default(),
-            relocations: relocation::Relocations::default(),
-            address_advice: networks::AddressAdvice::default(),
+            routes: Arc::new(Routes::new(node.clone(), peers.datagrams())),
+            address_advice: AddressAdvice::default(),
             doubted: absent::Doubted::default(),
             renewing: AtomicBool::new(false),
 
-            server: tokio::sync::Mutex::new(None),
+            listener: Arc::default(),
             node: node.clone(),
             control,
             secrets,
-            introduced: trust::Introduced::default(),
-            shared: Mutex::default(),
+            shared: SharedSecrets::default(),
             disk_witness: DiskWitness::new(),
         });
         engine.open().await?;
@@ -186,17 +175,32 @@ impl Engine {
     }
 
     async fn open(self: &Arc<Self>) -> Result<()> {
-        let addr = self.listen_addr().await?;
+        let addr = listener::first_addr(self)?;
         let handler = Arc::new(handler::NodeHandler(self.clone()));
         let datagrams = Some(self.peers.datagrams());
         let options = ServerOptions { addr, secrets: self.secrets.clone(), handler, datagrams };
-        *self.server.lock().await = Some(csv_net::serve(options).await?);
-        self.set_peers();
+        self.listener.start(options).await?;
+        self.book.set_peers();
         tokio::spawn(self.clone().follow_database());
         tokio::spawn(self.clone().follow_volumes());
         multipath::watch(self);
         iscsi::watch(self);
-        networks::watch(self);
+        let own = AddressWatch::new(
+            self.node.clone(),
+            self.consensus.clone(),
+            self.secrets.clone(),
+            self.address_advice.clone(),
+        );
+        let engine = self.clone();
+        let wake_agents: Callback = Arc::new(move || engine.volumes.wake_all());
+        network::watch(
+            self,
+            self.book.clone(),
+            own,
+            self.listener.clone(),
+            self.routes.clone(),
+            wake_agents.clone(),
+        );
         hung_paths::watch(self);
         history::watch(self);
         tokio::spawn(system_disk::announce_failure(self.clone()));
@@ -211,21 +215,6 @@ impl Engine {
 
     pub(crate) fn witness_net(&self) -> Net {
         Net::of_witness(self.me(), self.peers.clone(), Some(self.consensus.raft().clone()))
-    }
-
-    async fn listen_addr(&self) -> Result<SocketAddr> {
-        let known = self.own_addresses(&self.db.read());
-        let here = csv_node_tools::address::networks()?;
-        let is_here = |addr: &IpAddr| addr.is_loopback() || here.iter().any(|net| net.addr() == *addr);
-        let addr = match known.first().copied().filter(is_here) {
-            Some(addr) => addr,
-            // The machine may have got another one since, or have lost one of its networks.
-            None => match csv_node_tools::address::of_node(&self.config) {
-                Ok(new) if is_here(&new) => new,
-                new => known.into_iter().find(is_here).map_or(new, Ok)?,
-            },
-        };
-        Ok(SocketAddr::new(addr, self.config.cluster_port))
     }
 
     /// Looks at something in a thread of its own. `look` says how long until the next time, and `None` when the engine is gone,
@@ -246,54 +235,15 @@ impl Engine {
         }
     }
 
-    /// Where every node is.
-    fn addresses(&self) -> BTreeMap<NodeId, PeerAddr> {
-        trust::addresses(&self.db.read(), &self.identity.members, self.config.cluster_port)
-    }
-
-    fn set_peers(&self) {
-        let addresses = self.addresses();
-        let mut reachable = addresses.clone();
-        reachable.extend(witness::node::address(&self.db.read(), self.config.cluster_port));
-        self.relocations.extend(&mut reachable);
-        self.peers.set(&reachable);
-        let others: BTreeSet<NodeId> = addresses.into_keys().filter(|node| *node != self.me()).collect();
-        self.detector.configure(&others, &self.db.read());
-    }
-
-    /// csvfs knows the nodes, and their password for SMB, from files.
-    fn share_secrets(&self) {
-        let mut shared = self.shared.lock();
-        let now = {
-            let db = self.db.read();
-            if !db.initialised() {
-                return;
-            }
-            let known = |node: &Node| Known { node: node.id, key_sha256: node.cert_sha256.clone() };
-            (db.nodes.values().map(known).collect::<Vec<_>>(), db.secrets.smb_password.clone())
-        };
-        if *shared == now {
-            return;
-        }
-        if let Err(error) = csv_net::write_shared(&self.config.secrets_dir, &now.0, &now.1) {
-            let text = format!(
-                "cannot pass the current node list to csvfs: {error}; free space there or repair the disk"
-            );
-            self.event("", "secrets-not-written", text);
-            return;
-        }
-        *shared = now;
-    }
-
     /// Starts the heartbeats, and carries changes of the database to whoever has to act on them.
     async fn follow_database(self: Arc<Self>) {
         let mut changes = self.db.changes();
         let mut rhythm = None;
         loop {
-            self.set_peers();
+            self.book.set_peers();
             // The disk may be slow.
             let engine = self.clone();
-            tokio::task::spawn_blocking(move || engine.share_secrets());
+            tokio::task::spawn_blocking(move || engine.shared.update(&engine));
             let (heartbeat_ms, silence_ms) = {
                 let settings = &self.db.read().settings;
                 (settings.heartbeat_ms, settings.silence_ms())
@@ -405,9 +355,7 @@ impl Engine {
         self.peers.stop_beats();
         self.disk_witness.stop().await;
         self.consensus.raft().shutdown().await;
-        if let Some(server) = self.server.lock().await.take() {
-            server.stop().await;
-        }
+        self.listener.stop().await;
     }
 }
 

@@ -310,7 +310,7 @@ fn render(db: &ClusterDb, engine: &Engine) -> Config {
             smb_workers: usize::try_from(settings.smb_workers).unwrap_or(8),
         },
         local: LocalConfig::clone(&engine.config),
-        nodes: engine.node_configs(db),
+        nodes: engine.routes.node_configs(db),
         volumes: db
             .volumes
             .values()

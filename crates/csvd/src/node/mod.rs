@@ -29,6 +29,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+/// Notifies a part that the caller does not know.
+pub(crate) type Callback = Arc<dyn Fn() + Send + Sync>;
+
 /// This node, for reading: its settings, its copy of the database, and whether it may act. A part can change nothing through it,
 /// except to add events.
 #[derive(Debug, Clone)]
@@ -127,5 +130,22 @@ impl LocalNode {
     /// Where this node is to be reached.
     pub(crate) fn own_addresses(&self, db: &ClusterDb) -> Vec<IpAddr> {
         Networks::of(db).addresses(self.me())
+    }
+
+    /// Calls `work` in a thread of its own until the node stops. It returns the pause before its next call.
+    pub(crate) fn repeat(
+        &self,
+        name: &'static str,
+        mut work: impl FnMut(&LocalNode) -> Duration + Send + 'static,
+    ) {
+        let node = self.clone();
+        let started = std::thread::Builder::new().name(name.into()).spawn(move || {
+            while !node.is_stopping() {
+                std::thread::sleep(work(&node));
+            }
+        });
+        if let Err(error) = started {
+            tracing::error!(%error, name, "cannot start a thread; its work will not be done");
+        }
     }
 }

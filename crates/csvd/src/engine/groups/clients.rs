@@ -72,7 +72,7 @@ fn online_addresses(engine: &Engine) -> BTreeMap<String, IpAddr> {
     let here = |resource: &Resource| {
         let is_here = resource.status.state == ResourceState::Online
             && db.groups.get(&resource.group)?.owner == Some(engine.me());
-        Some((resource.name.clone(), crate::engine::networks::address_of(resource).filter(|_| is_here)?))
+        Some((resource.name.clone(), crate::network::own_address::address_of(resource).filter(|_| is_here)?))
     };
     db.resources.values().filter_map(here).collect()
 }

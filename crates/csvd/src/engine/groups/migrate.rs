@@ -421,7 +421,7 @@ async fn prepare(
         }
     }
     let from = engine.db.read().groups.get(name).and_then(|group| group.owner);
-    let listen = engine.addr_for_moves(from).ok_or("this node has no address")?.to_string();
+    let listen = engine.routes.migration_addr(from).ok_or("this node has no address")?.to_string();
     let arguments = json!({ "listen": listen, "hardware": hardware });
     let entry = Entry::Control { verb: "incoming".to_owned(), arguments };
     step(What::Call { resource: machine.to_owned(), entry }, PREPARE_LIMIT).await

@@ -12,7 +12,8 @@ use crate::consensus::transport::{Net, rpc_of};
 use crate::consensus::witness_voter::WitnessVoter;
 use crate::engine::Engine;
 use crate::engine::lifecycle::{LIMIT, ask_to_join};
-use crate::engine::trust::{self, Introduced};
+use crate::network::listener::Listener;
+use crate::network::trust::{self, CERTIFICATE, Introduced, WITNESS_NODE, is_witness_node};
 use crate::node::clock::unix_ms;
 use crate::node::identity::{self, Identity};
 use anyhow::{Result, bail};
@@ -20,38 +21,18 @@ use bytes::Bytes;
 use csv_cluster::db::{ClusterDb, Command, Witness};
 use csv_cluster::quorum::VoterId as Voter;
 use csv_net::{
-    Handler, JoinGrant, Joining, Peer, PeerAddr, Peers, PeersOptions, RaftCall, Refusal, RefusalKind,
-    Secrets, ServerHandle, ServerOptions, Token, async_trait,
+    Handler, JoinGrant, Joining, Peer, Peers, PeersOptions, RaftCall, Refusal, RefusalKind, Secrets,
+    ServerOptions, Token, async_trait,
 };
-use csv_types::NodeId;
 use csv_types::config::LocalConfig;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Property: by which the witness node is known that has joined; see [`Peer::has`].
-const CERTIFICATE: &str = "witness.certificate";
 /// Property: SHA-256 of the token that is for the witness node.
 const TOKEN: &str = "witness.token";
 const TICK: Duration = Duration::from_millis(200);
-
-/// The number that the witness has among nodes.
-pub(crate) const WITNESS_NODE: NodeId = NodeId(1000);
-
-/// Is this connection the witness node's?
-pub(crate) fn is_witness_node(db: &ClusterDb, peer: &Peer) -> bool {
-    matches!(db.quorum.witness, Witness::Node { .. })
-        && db.properties.get(CERTIFICATE).is_some_and(|known| peer.has(known))
-}
-
-/// Where the witness node is, if one has joined.
-pub(crate) fn address(db: &ClusterDb, port: u16) -> Option<(NodeId, PeerAddr)> {
-    let Witness::Node { name, addr } = &db.quorum.witness else { return None };
-    let key_sha256 = db.properties.get(CERTIFICATE)?.clone();
-    let addr = SocketAddr::new(*addr, port);
-    Some((WITNESS_NODE, PeerAddr { name: name.clone(), addr, more: Vec::new(), key_sha256 }))
-}
 
 /// The certificate of the witness node that has joined.
 pub(crate) fn witness_certificate(engine: &Engine) -> Option<String> {
@@ -125,7 +106,7 @@ pub(crate) struct WitnessNode {
     voter: WitnessVoter,
     introduced: Introduced,
     stopping: AtomicBool,
-    server: tokio::sync::Mutex<Option<ServerHandle>>,
+    listener: Listener,
 }
 
 /// Makes this machine the witness node of the token's cluster.
@@ -166,13 +147,12 @@ pub(crate) async fn start(config: &LocalConfig, identity: Identity) -> Result<Ar
         voter,
         introduced: Introduced::default(),
         stopping: AtomicBool::new(false),
-        server: tokio::sync::Mutex::new(None),
+        listener: Listener::default(),
     });
     node.set_peers();
     let addr = SocketAddr::new(csv_node_tools::address::of_node(config)?, config.cluster_port);
     let handler = Arc::new(WitnessHandler(node.clone()));
-    *node.server.lock().await =
-        Some(csv_net::serve(ServerOptions { addr, secrets, handler, datagrams: None }).await?);
+    node.listener.start(ServerOptions { addr, secrets, handler, datagrams: None }).await?;
     tokio::spawn(node.clone().tend());
     Ok(node)
 }
@@ -196,9 +176,7 @@ impl WitnessNode {
     pub(crate) async fn shutdown(&self) {
         self.stopping.store(true, Ordering::Release);
         self.voter.handle().shutdown().await;
-        if let Some(server) = self.server.lock().await.take() {
-            server.stop().await;
-        }
+        self.listener.stop().await;
     }
 }
 

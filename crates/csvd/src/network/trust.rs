@@ -6,7 +6,7 @@
 //! and is not asked about.
 
 use crate::node::identity::Member;
-use csv_cluster::db::ClusterDb;
+use csv_cluster::db::{ClusterDb, Witness};
 use csv_cluster::networks::Networks;
 use csv_net::{Peer, PeerAddr, Peers};
 use csv_node_tools::check::NodeRequest;
@@ -20,6 +20,11 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 const ASK_LIMIT: Duration = Duration::from_secs(2);
+
+/// Property: by which the witness node is known that has joined; see [`Peer::has`].
+pub(crate) const CERTIFICATE: &str = "witness.certificate";
+/// The number that the witness has among nodes.
+pub(crate) const WITNESS_NODE: NodeId = NodeId(1000);
 
 /// By which the nodes are known that others have told of.
 pub(crate) type Keys = BTreeMap<NodeId, String>;
@@ -122,6 +127,20 @@ pub(crate) fn addresses(db: &ClusterDb, told: &[Member], port: u16) -> BTreeMap<
         });
     }
     known
+}
+
+/// Is this connection the witness node's?
+pub(crate) fn is_witness_node(db: &ClusterDb, peer: &Peer) -> bool {
+    matches!(db.quorum.witness, Witness::Node { .. })
+        && db.properties.get(CERTIFICATE).is_some_and(|known| peer.has(known))
+}
+
+/// Where the witness node is, if one has joined.
+pub(crate) fn witness_address(db: &ClusterDb, port: u16) -> Option<(NodeId, PeerAddr)> {
+    let Witness::Node { name, addr } = &db.quorum.witness else { return None };
+    let key_sha256 = db.properties.get(CERTIFICATE)?.clone();
+    let addr = SocketAddr::new(*addr, port);
+    Some((WITNESS_NODE, PeerAddr { name: name.clone(), addr, more: Vec::new(), key_sha256 }))
 }
 
 #[cfg(test)]

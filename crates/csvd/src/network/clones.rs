@@ -2,9 +2,10 @@
 //!
 //! A clone has the node's key, so the other nodes cannot tell the two apart. The clone has to recognize itself.
 
-use super::relocation::Addresses;
+use super::address_book::Addresses;
 use crate::node::identity::Identity;
 use anyhow::{Result, bail};
+use bytes::Bytes;
 use csv_net::{PeerAddr, Peers, PeersOptions, Secrets, who_is_at};
 use csv_node_tools::address::is_local;
 use csv_node_tools::check::NodeRequest;
@@ -22,11 +23,11 @@ const HOW_TO_JOIN: &str = "To join a clone as a new node, give it its own name a
 
 /// This host, and the node whose identity it has.
 #[derive(Debug)]
-pub(super) struct Claim<'a> {
-    pub(super) identity: &'a Identity,
-    pub(super) secrets: &'a Arc<Secrets>,
+pub(crate) struct Claim<'a> {
+    pub(crate) identity: &'a Identity,
+    pub(crate) secrets: &'a Arc<Secrets>,
     /// Every node's addresses by this host's copy of the database.
-    pub(super) nodes: BTreeMap<NodeId, PeerAddr>,
+    pub(crate) nodes: BTreeMap<NodeId, PeerAddr>,
 }
 
 impl Claim<'_> {
@@ -35,7 +36,7 @@ impl Claim<'_> {
     ///
     /// # Errors
     /// This host must not take part.
-    pub(super) async fn verify(&self, name: &str, is_first_start: bool) -> Result<()> {
+    pub(crate) async fn verify(&self, name: &str, is_first_start: bool) -> Result<()> {
         let Some(own) = self.nodes.get(&self.identity.node) else { return Ok(()) };
         let mut addrs: BTreeSet<IpAddr> = own.all().map(|addr| addr.ip()).collect();
         let node = &self.identity.name;
@@ -62,7 +63,7 @@ impl Claim<'_> {
     async fn addresses_by_others(&self) -> Vec<IpAddr> {
         let peers = Peers::new(self.secrets.clone(), PeersOptions::default());
         peers.set(&self.nodes);
-        let request = super::check::to_bytes(&NodeRequest::Addresses).unwrap_or_default();
+        let request = Bytes::from(serde_json::to_vec(&NodeRequest::Addresses).unwrap_or_default());
         let mut asked = JoinSet::new();
         for node in peers.status().into_keys() {
             let (peers, request) = (peers.clone(), request.clone());
@@ -80,7 +81,7 @@ impl Claim<'_> {
 }
 
 /// The address, of those that are not this host's, at which a csvd proves that it has this node's key.
-pub(super) async fn original_at(secrets: &Secrets, addrs: BTreeSet<IpAddr>, port: u16) -> Option<IpAddr> {
+pub(crate) async fn original_at(secrets: &Secrets, addrs: BTreeSet<IpAddr>, port: u16) -> Option<IpAddr> {
     let mut asked = JoinSet::new();
     let is_remote = |addr: &IpAddr| is_local(*addr).is_ok_and(|is_local| !is_local);
     for addr in addrs.into_iter().filter(is_remote) {
