@@ -3,12 +3,11 @@
 use crate::canonical;
 use crate::daemon::Daemon;
 use crate::engine::groups::{outside, properties};
-use crate::engine::luns::Looker;
-use crate::engine::volumes::NOT_SHARED;
 use crate::engine::witness::{node, setup};
 use crate::engine::{Engine, backup, check, open_files, removal};
 use crate::node::proposer::Failed;
 use crate::node::rpc::AskNode;
+use crate::san::scanner::{LunScanner, NOT_SHARED};
 use anyhow::{Context, Result, bail};
 use csv_api_client::model::{ClusterStatus, NodeStatus, QuorumStatus};
 use csv_api_server::names;
@@ -228,7 +227,8 @@ fn labelled(config: &LocalConfig, name: &str, cluster: Uuid) -> Result<PathBuf> 
         found.entry(label.volume_id).or_default().push(device.clone());
     }
     // Of several paths to one LUN, and of its copies, the right one is taken.
-    let device = Looker::default().find(config, &[(name.to_owned(), only_one(name, &found)?)]).remove(name);
+    let device =
+        LunScanner::default().find(config, &[(name.to_owned(), only_one(name, &found)?)]).remove(name);
     device.with_context(|| format!("the disk of volume {name} is no longer responding"))
 }
 

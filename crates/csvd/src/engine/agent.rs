@@ -6,10 +6,10 @@
 
 use super::copies::{Notes, WrongDisk};
 use super::registrations::Registrations;
-use super::reservation::Fencing;
-use super::{Engine, growth, health, last_key, luns};
+use super::{Engine, growth, health, last_key};
 use crate::node::proposer::{mark_key, mark_of};
-use crate::san::multipath;
+use crate::san::fencing::Fencing;
+use crate::san::{multipath, scanner};
 use crate::supervisor::Supervisor;
 use anyhow::{Context, Result, bail};
 use csv_api_client::client::ClientError;
@@ -225,7 +225,7 @@ impl Agent {
         let (Some((id, Some(owner))), Some(device)) = (volume, &self.device) else { return false };
         let path = engine.reports.volume(owner, &self.volume.name).map(|report| report.path);
         path.is_some_and(|path| path != PathState::Good)
-            && engine.volumes.looker.carries_within(device, id, PROOF_LIMIT)
+            && engine.volumes.scanner.carries_within(device, id, PROOF_LIMIT)
     }
 
     /// May a write of this node whose outcome nobody knows still reach the LUN?
@@ -612,7 +612,7 @@ impl Agent {
             if self.refuse_wrong_disk(engine) {
                 return Ok(());
             }
-            memory.stood_at = self.device.as_deref().and_then(luns::sign_of);
+            memory.stood_at = self.device.as_deref().and_then(scanner::sign_of);
         }
         if let (Step::Take { epoch, .. }, Some(why)) = (step, self.wrong_disk()) {
             let (name, node, epoch) = (self.volume.name.clone(), engine.me(), *epoch);
@@ -845,7 +845,7 @@ impl Agent {
     fn watch_disk(&self, engine: &Engine, memory: &mut Memory, status: Option<&RoleStatus>) {
         let follows = matches!(status.map(|status| status.role), Some(RoleKind::Follower { .. }));
         let (Some(before), Some(device), true) = (memory.stood_at, &self.device, follows) else { return };
-        if luns::sign_of(device).is_some_and(|now| now > before) || self.refuse_wrong_disk(engine) {
+        if scanner::sign_of(device).is_some_and(|now| now > before) || self.refuse_wrong_disk(engine) {
             memory.stood_at = None;
         }
     }

@@ -79,13 +79,13 @@ impl Volumes {
             .filter(|(agent, _)| has_none(agent))
             .map(|(agent, id)| (agent.volume.name.clone(), *id))
             .collect();
-        let found = if !unknown.is_empty() && self.looker.is_due(&engine.config) {
-            self.looker.find(&engine.config, &unknown)
+        let found = if !unknown.is_empty() && self.scanner.is_due(&engine.config) {
+            self.scanner.find(&engine.config, &unknown)
         } else {
             // A configured device needs no scan, and a repair may have rewritten its label.
             let configured = unknown.iter().filter_map(|(name, id)| {
                 let device =
-                    engine.config.luns.get(name).filter(|device| self.looker.carries(device, *id))?;
+                    engine.config.luns.get(name).filter(|device| self.scanner.carries(device, *id))?;
                 Some((name.clone(), device.clone()))
             });
             configured.collect()
@@ -94,7 +94,7 @@ impl Volumes {
         for (agent, id) in lacking {
             let device = match &agent.device {
                 Some(device) if !has_none(&agent) => {
-                    Some(device).filter(|device| self.looker.carries(device, id))
+                    Some(device).filter(|device| self.scanner.carries(device, id))
                 }
                 Some(_) | None => found.get(&agent.volume.name),
             };

@@ -10,7 +10,6 @@ use super::witness::setup;
 use crate::network::trust;
 use crate::node::clock::unix_ms;
 use crate::node::rpc::AskNode;
-use crate::san::iscsi;
 use bytes::Bytes;
 use csv_cluster::db::FEATURE_LEVEL;
 use csv_lun::{Lun, LunOptions};
@@ -90,7 +89,7 @@ pub(crate) async fn answer_node(engine: &Arc<Engine>, request_json: &[u8]) -> Re
             json(serde_json::to_vec(&super::open_files::local(engine, volume, limit).await))
         }
         NodeRequest::ReadsLun { volume } => {
-            json(serde_json::to_vec(&iscsi::reads_lun(engine, &volume).await))
+            json(serde_json::to_vec(&engine.volumes.reads_lun(&engine.db, &volume).await))
         }
         NodeRequest::HasReleased { volume } => json(serde_json::to_vec(&!engine.volumes.uses(&volume))),
         NodeRequest::Addresses => json(serde_json::to_vec(&engine.book.with_hints())),

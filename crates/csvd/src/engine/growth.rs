@@ -4,9 +4,9 @@
 //!
 //! The question stays in the database, so that a node that was away looks when it comes back.
 
+use super::Engine;
 use super::agent::Agent;
-use super::{Engine, luns};
-use crate::san::multipath;
+use crate::san::{multipath, scanner};
 use anyhow::{Context, Result};
 use csv_cluster::db::{Command, Growth, grow_key, rescan_key, seen_key};
 use csv_lun::{Lun, LunOptions};
@@ -127,7 +127,7 @@ fn rescan(device: &Path) -> Result<(u64, u64)> {
     let device = device.canonicalize().with_context(|| device.display().to_string())?;
     let name = device.file_name().context("no device")?;
     let blocks = Path::new("/sys/class/block");
-    let paths = luns::disks_below(name);
+    let paths = scanner::disks_below(name);
     for path in &paths {
         rescan_path(&blocks.join(path));
     }

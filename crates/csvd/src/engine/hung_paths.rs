@@ -5,7 +5,7 @@
 
 use super::Engine;
 use super::agent::Agent;
-use crate::san::iscsi;
+use crate::san::others_reach;
 use csv_cluster::db::Command;
 use csv_cluster::hang::{ALONE_MS, Hang};
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ pub(super) fn watch(engine: &Arc<Engine>) {
         for agent in engine.volumes.all().iter().filter(|agent| agent.needs_fence_if_alone()) {
             let name = &agent.volume.name;
             let mut hang = hangs.remove(name).unwrap_or_default();
-            if hang.observe(engine.quorum.now_ms(), iscsi::others_reach(&engine, name)) {
+            if hang.observe(engine.quorum.now_ms(), others_reach(&engine, &engine.peers, name)) {
                 request_fence(&engine, agent);
             }
             stalled.insert(name.clone(), hang);

@@ -30,12 +30,10 @@ mod hung_paths;
 mod last_key;
 pub(crate) mod lifecycle;
 pub(crate) mod local;
-pub(crate) mod luns;
 pub(crate) mod manager;
 pub(crate) mod open_files;
 mod registrations;
 pub(crate) mod removal;
-pub(crate) mod reservation;
 pub(crate) mod stop;
 mod system_disk;
 mod trim;
@@ -87,7 +85,7 @@ pub(crate) struct Engine {
     pub(crate) peers: Peers,
     pub(crate) reports: Arc<Reports>,
     pub(crate) control: NodeControl,
-    pub(crate) volumes: Volumes,
+    pub(crate) volumes: Arc<Volumes>,
     pub(crate) groups: Groups,
     pub(crate) consensus: Arc<Consensus>,
     pub(crate) detector: Arc<FailureDetector>,
@@ -151,7 +149,7 @@ impl Engine {
             forwarder: Arc::new(EventForwarder::new(node.clone(), proposer.clone())),
             proposer: proposer.clone(),
             reports: reports.clone(),
-            volumes: Volumes::new(&config),
+            volumes: Arc::new(Volumes::new(&config)),
             groups: Groups::new(),
             consensus: consensus.clone(),
             peers: peers.clone(),
@@ -183,8 +181,8 @@ impl Engine {
         self.book.set_peers();
         tokio::spawn(self.clone().follow_database());
         tokio::spawn(self.clone().follow_volumes());
-        multipath::watch(self);
-        iscsi::watch(self);
+        multipath::watch(self, self.volumes.clone());
+        iscsi::watch(self, self.volumes.clone(), self.volumes.scanner.clone(), self.peers.clone());
         let own = AddressWatch::new(
             self.node.clone(),
             self.consensus.clone(),
@@ -317,7 +315,7 @@ impl Engine {
             self.memberships().into_iter().filter(|(name, ..)| !to_fence.contains(name))
         {
             let wanted = [(name.clone(), self.volume_id(&name))];
-            let found = self.volumes.looker.find(&self.config, &wanted);
+            let found = self.volumes.scanner.find(&self.config, &wanted);
             let Some(device) = found.get(&name) else { continue };
             match unregister(device, key, reservation) {
                 Ok(true) => back.push((name, generation)),

@@ -7,9 +7,9 @@
 
 use super::Engine;
 use super::agent::Agent;
-use super::reservation::Fencing;
 use crate::node::events::new_event;
 use crate::node::rpc::AskNode;
+use crate::san::fencing::Fencing;
 use crate::san::multipath;
 use anyhow::{Context, Result, bail};
 use csv_cluster::agent::Outcome;

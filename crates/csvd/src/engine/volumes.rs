@@ -6,11 +6,13 @@
 
 use super::agent::Agent;
 use super::arrivals::Arrivals;
-use super::luns::Looker;
 use super::{Engine, removal};
 use crate::directories::{Directories, Plan};
 use crate::node::clock::boot_ms;
+use crate::node::db::Db;
 use crate::node::proposer::mark_key;
+use crate::san::VolumeDevices;
+use crate::san::scanner::LunScanner;
 use crate::supervisor::unresponsive::MustStop;
 use crate::supervisor::{Order, Supervisor, VolumePaths};
 use anyhow::{Context, Result};
@@ -24,9 +26,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-
-/// Devices that cannot be a LUN of a cluster.
-pub(crate) const NOT_SHARED: [&str; 5] = ["loop", "ram", "sr", "zram", "fd"];
 
 /// For so long after the machine's start LUNs are waited for that were there before.
 const BOOT_MS: u64 = 120_000;
@@ -42,7 +41,7 @@ pub(crate) struct Volumes {
     leaving: Mutex<Vec<Weak<str>>>,
     /// Everything was stopped: nothing is started any more. Changed with the lock of `running` held.
     closed: AtomicBool,
-    pub(crate) looker: Looker,
+    pub(crate) scanner: Arc<LunScanner>,
     pub(super) arrivals: Arrivals,
     pub(crate) directories: Directories,
 }
@@ -55,7 +54,7 @@ impl Volumes {
             running: Mutex::default(),
             leaving: Mutex::default(),
             closed: AtomicBool::new(false),
-            looker: Looker::default(),
+            scanner: Arc::default(),
             arrivals: Arrivals::default(),
             directories: Directories::default(),
         }
@@ -157,7 +156,7 @@ impl Volumes {
             .filter(|(name, _)| !running.contains_key(*name))
             .map(|(name, id)| (name.clone(), *id))
             .collect();
-        let mut devices = self.looker.find(&engine.config, &news);
+        let mut devices = self.scanner.find(&engine.config, &news);
         let news: Vec<_> = news
             .into_iter()
             .filter(|(name, _)| devices.contains_key(name) || arrived.contains(name) || !is_early(engine))
@@ -255,6 +254,14 @@ impl Volumes {
         }
         self.running.lock().clear();
     }
+
+    /// Whether the volume's LUN responds on this node.
+    pub(crate) async fn reads_lun(&self, db: &Db, volume: &str) -> bool {
+        let id = db.read().volumes.get(volume).map(|volume| volume.id);
+        let (Some(id), Some(device)) = (id, self.devices().remove(volume)) else { return false };
+        let scanner = self.scanner.clone();
+        tokio::task::spawn_blocking(move || scanner.carries(&device, id)).await.unwrap_or(false)
+    }
 }
 
 /// May LUNs still come? At boot paths appear one after the other, and a csvfs that was started without its LUN has to be replaced when
@@ -326,6 +333,13 @@ fn write_config(path: &Path, config: &Config) -> Result<()> {
     }
     csv_sys::replace::atomically(path, text, csv_sys::replace::PUBLIC)
         .with_context(|| format!("cannot write {}", path.display()))
+}
+
+impl VolumeDevices for Volumes {
+    fn devices(&self) -> BTreeMap<String, PathBuf> {
+        let running = self.running.lock();
+        running.iter().filter_map(|(name, agent)| Some((name.clone(), agent.device.clone()?))).collect()
+    }
 }
 
 #[cfg(test)]

@@ -10,16 +10,16 @@
 
 mod recovery;
 
+use super::VolumeDevices;
+use super::scanner::LunScanner;
 use super::sock_diag::{self, Connection};
-use crate::engine::Engine;
-use crate::engine::agent::Agent;
-use crate::node::rpc::AskNode;
-use csv_node_tools::check::NodeRequest;
+use crate::node::LocalNode;
+use csv_net::Peers;
 use recovery::Recovery;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Between looks at the paths' counters.
@@ -36,8 +36,6 @@ const STILL: Duration = Duration::from_secs(1);
 const SILENT: Duration = Duration::from_millis(1400);
 /// The same on the node that has the file system mounted: its loss costs a failover, and a switch may be back in a moment.
 const SILENT_OWNER: Duration = Duration::from_millis(2800);
-/// For another node to read the LUN.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 const CONNECTIONS: &str = "/sys/class/iscsi_connection";
 
 /// A disk that is reached by iSCSI.
@@ -70,8 +68,10 @@ struct Seen {
 }
 
 /// What is remembered between looks.
-#[derive(Debug, Default)]
 struct Watch {
+    volumes: Arc<dyn VolumeDevices>,
+    scanner: Arc<LunScanner>,
+    peers: Peers,
     found: Option<Instant>,
     paths: Vec<ScsiPath>,
     /// By the names of the disks.
@@ -79,20 +79,24 @@ struct Watch {
     recovery: Recovery,
 }
 
-/// Looks until the engine is gone.
-pub(crate) fn watch(engine: &Arc<Engine>) {
-    let mut watch = Watch::default();
-    engine.repeat("iscsi", move |engine| watch.look(engine));
+/// Starts the thread.
+pub(crate) fn watch(
+    node: &LocalNode,
+    volumes: Arc<dyn VolumeDevices>,
+    scanner: Arc<LunScanner>,
+    peers: Peers,
+) {
+    let (paths, seen, recovery) = Default::default();
+    let mut watch = Watch { volumes, scanner, peers, found: None, paths, seen, recovery };
+    node.repeat("iscsi", move |node| watch.look(node));
 }
 
 impl Watch {
-    fn look(&mut self, engine: &Weak<Engine>) -> Option<Duration> {
-        let engine = engine.upgrade().filter(|engine| !engine.is_stopping())?;
+    fn look(&mut self, node: &LocalNode) -> Duration {
         let now = Instant::now();
         if self.found.is_none_or(|found| now.duration_since(found) >= FIND_EVERY) {
             self.found = Some(now);
-            let paths: Vec<ScsiPath> =
-                engine.volumes.all().iter().flat_map(|agent| paths_of(agent)).collect();
+            let paths: Vec<ScsiPath> = self.volumes.devices().into_iter().flat_map(paths_of).collect();
             if paths != self.paths {
                 // The first question has the kernel load a module, for which there is no time when a cable is pulled.
                 let portals = paths.iter().filter_map(|path| portal(path.session));
@@ -103,7 +107,7 @@ impl Watch {
             self.recovery.restore(csv_node_tools::facts::iscsi_recovery_s());
         }
         if self.paths.is_empty() {
-            return Some(FIND_EVERY);
+            return FIND_EVERY;
         }
         for path in &self.paths {
             let Some(progress) = read(&stat_file(path)).and_then(|stat| parse_stat(&stat)) else { continue };
@@ -112,7 +116,7 @@ impl Watch {
         let slow = self.still_for(SLOW, now);
         // An idle path says nothing of its connection, and would be found dead only after I/O has moved there.
         for path in self.paths.iter().filter(|path| slow.iter().any(|slow| slow.volume == path.volume)) {
-            engine.volumes.looker.touch(&Path::new("/dev").join(&path.disk));
+            self.scanner.touch(&Path::new("/dev").join(&path.disk));
         }
         let still = self.still_for(STILL, now);
         let sessions: BTreeSet<u32> = still.iter().map(|path| path.session).collect();
@@ -121,9 +125,9 @@ impl Watch {
         let one_of_each =
             sessions.iter().filter_map(|session| still.iter().find(|path| path.session == *session));
         for path in one_of_each {
-            self.examine(&engine, path, now, &mut reached);
+            self.examine(node, path, now, &mut reached);
         }
-        Some(if slow.is_empty() { LOOK_EVERY } else { LOOK_SOON })
+        if slow.is_empty() { LOOK_EVERY } else { LOOK_SOON }
     }
 
     /// Paths whose I/O has stood still for so long.
@@ -145,17 +149,17 @@ impl Watch {
     /// other nodes in this look, by volume.
     fn examine(
         &mut self,
-        engine: &Arc<Engine>,
+        node: &LocalNode,
         path: &ScsiPath,
         now: Instant,
         reached: &mut BTreeMap<String, bool>,
     ) {
-        let owns = engine.db.read().volumes.get(&path.volume).is_some_and(|v| v.owner == Some(engine.me()));
+        let owns = node.db.read().volumes.get(&path.volume).is_some_and(|v| v.owner == Some(node.me()));
         let silent = if owns { SILENT_OWNER } else { SILENT };
         let Some(portal) = portal(path.session) else { return };
         let dead = dead_connections(portal, silent);
-        let mut others_reach =
-            || *reached.entry(path.volume.clone()).or_insert_with(|| others_reach(engine, &path.volume));
+        let ask = || super::others_reach(node, &self.peers, &path.volume);
+        let mut others_reach = || *reached.entry(path.volume.clone()).or_insert_with(ask);
         let has_other_way = !dead.is_empty() && (self.has_other_way(path, now) || others_reach());
         tracing::debug!(
             disk = path.disk,
@@ -187,7 +191,7 @@ impl Watch {
                     portal.ip()
                 ),
             };
-            engine.event(&path.volume, "iscsi-dead", text);
+            node.event(&path.volume, "iscsi-dead", text);
         }
     }
 }
@@ -206,18 +210,16 @@ fn note(seen: &mut BTreeMap<String, Seen>, disk: &str, progress: Progress, now: 
 }
 
 /// The paths of a volume's device that go by iSCSI.
-fn paths_of(agent: &Agent) -> Vec<ScsiPath> {
-    let Some(device) = agent.device.as_deref().and_then(|device| device.canonicalize().ok()) else {
-        return Vec::new();
-    };
+fn paths_of((volume, device): (String, PathBuf)) -> Vec<ScsiPath> {
+    let Ok(device) = device.canonicalize() else { return Vec::new() };
     let Some(name) = device.file_name() else { return Vec::new() };
-    let mut disks = crate::engine::luns::disks_below(name);
+    let mut disks = super::scanner::disks_below(name);
     if disks.is_empty() {
         disks.push(name.to_string_lossy().into_owned());
     }
     let path = |disk: String| {
         let place = Path::new("/sys/class/block").join(&disk).canonicalize().ok()?;
-        Some(ScsiPath { volume: agent.volume.name.clone(), session: session_in(&place)?, disk })
+        Some(ScsiPath { volume: volume.clone(), session: session_in(&place)?, disk })
     };
     disks.into_iter().filter_map(path).collect()
 }
@@ -269,34 +271,6 @@ fn dead_connections(portal: SocketAddr, silent: Duration) -> Vec<Connection> {
 /// Sent three times at least, and silent for so long.
 fn is_dead(backoff: u8, silent_ms: u32, silent: Duration) -> bool {
     backoff >= 2 && u128::from(silent_ms) >= silent.as_millis()
-}
-
-/// Does the LUN of a volume answer any other node now?
-pub(crate) fn others_reach(engine: &Arc<Engine>, volume: &str) -> bool {
-    let mut asked = tokio::task::JoinSet::new();
-    for node in engine.db.read().nodes.values().filter(|node| node.id != engine.me() && node.is_up()) {
-        let (asker, node) = (engine.clone(), node.id);
-        let request = NodeRequest::ReadsLun { volume: volume.to_owned() };
-        let ask = async move { asker.peers.ask::<bool>(node, request, ANSWER_LIMIT).await == Ok(true) };
-        asked.spawn_on(ask, &engine.runtime);
-    }
-    engine.runtime.block_on(async {
-        while let Some(answer) = asked.join_next().await {
-            if matches!(answer, Ok(true)) {
-                return true;
-            }
-        }
-        false
-    })
-}
-
-/// Does the LUN of a volume answer here?
-pub(crate) async fn reads_lun(engine: &Arc<Engine>, volume: &str) -> bool {
-    let id = engine.db.read().volumes.get(volume).map(|volume| volume.id);
-    let device = engine.volumes.find(volume).and_then(|agent| agent.device.clone());
-    let (Some(id), Some(device), engine) = (id, device, engine.clone()) else { return false };
-    let read = tokio::task::spawn_blocking(move || engine.volumes.looker.carries(&device, id));
-    read.await.unwrap_or(false)
 }
 
 #[cfg(test)]

@@ -17,13 +17,14 @@
 mod paths;
 mod write_cache;
 
-use crate::engine::Engine;
+use super::VolumeDevices;
+use crate::node::LocalNode;
 use csv_lun::reservation::Reservations;
 use csv_node_tools::facts::{ISCSI_PROTOCOL, iscsi_recovery_s, try_run};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -39,42 +40,41 @@ const SNIPPET: &str = "/etc/multipath/conf.d/csvfs.conf";
 /// the order to fail.
 type Queueing = Mutex<BTreeMap<String, (String, Result<(), String>)>>;
 
-/// Looks until the engine is gone.
-pub(crate) fn watch(engine: &Arc<Engine>) {
+/// Starts the two threads.
+pub(crate) fn watch(node: &LocalNode, volumes: Arc<dyn VolumeDevices>) {
     let (mut told, queueing) = (Told::default(), Arc::new(Queueing::default()));
-    let found = queueing.clone();
-    engine.repeat("multipath-tables", move |engine| look_at_tables(engine, &found));
-    engine.repeat("multipath", move |engine| look(engine, &queueing, &mut told).map(|()| LOOK_EVERY));
+    let (found, same) = (queueing.clone(), volumes.clone());
+    node.repeat("multipath-tables", move |_| look_at_tables(&*same, &found));
+    node.repeat("multipath", move |node| look(node, &*volumes, &queueing, &mut told));
 }
 
-fn look_at_tables(engine: &Weak<Engine>, queueing: &Queueing) -> Option<Duration> {
-    let engine = engine.upgrade().filter(|engine| !engine.is_stopping())?;
+fn look_at_tables(volumes: &dyn VolumeDevices, queueing: &Queueing) -> Duration {
     let mut next = LOOK_EVERY;
-    for agent in engine.volumes.all() {
-        let Some((name, uuid)) = agent.device.as_deref().and_then(map_of) else { continue };
+    for (volume, device) in volumes.devices() {
+        let Some((name, uuid)) = map_of(&device) else { continue };
         next = TABLES_EVERY;
         let told = match csv_lun::multipath::fail_if_no_path(&uuid) {
             Ok(false) => continue,
             Ok(true) => Ok(()),
             Err(error) => Err(error.to_string()),
         };
-        queueing.lock().insert(name, (agent.volume.name.clone(), told));
+        queueing.lock().insert(name, (volume, told));
     }
-    Some(next)
+    next
 }
 
 /// Completes a registration on a volume's device, before the first write: multipathd gets the key, no unregistered path
 /// stays in use, and the kernel knows about the write cache. What fails is repeated by the next periodic check.
-pub(crate) fn registered(engine: &Engine, volume: &str, device: &Path, key: u64) {
+pub(crate) fn registered(node: &LocalNode, volume: &str, device: &Path, key: u64) {
     if let Some(name) = map_name(device)
         && let Err(error) = set_key(&name, device, key)
     {
         tracing::debug!(name, error, "multipathd is told the key again");
     }
     // After the key is set: multipathd registers the paths that come back from now on, and this sees all others.
-    let unregistered = paths::Map::of(engine, device).map(|map| paths::register_all(&map, key));
+    let unregistered = paths::Map::of(node, device).map(|map| paths::register_all(&map, key));
     for text in unregistered.into_iter().flatten().chain(write_cache::refresh(device).err()) {
-        engine.event(volume, "multipath", text);
+        node.event(volume, "multipath", text);
     }
 }
 
@@ -160,9 +160,9 @@ fn ask(order: &[&str]) -> Result<(), String> {
 }
 
 /// Sees to it that multipathd knows the keys of this node, also when csvd or the package's configuration came while it ran.
-fn tell_keys(engine: &Engine, told: &mut Told) {
-    for (volume, _generation, key) in engine.memberships() {
-        let Some(device) = device_of(engine, &volume) else { continue };
+fn tell_keys(node: &LocalNode, volumes: &dyn VolumeDevices, told: &mut Told) {
+    for (volume, _generation, key) in node.memberships() {
+        let Some(device) = volumes.devices().remove(&volume) else { continue };
         let Some(name) = map_name(&device) else { continue };
         load_iscsi_section(told);
         if told.keys.get(&name) == Some(&key) {
@@ -188,21 +188,17 @@ fn tell_keys(engine: &Engine, told: &mut Told) {
             "a path of {name} that is added later is not registered, and its first use would look like fencing: {why}"
         );
         if told.texts.insert(text.clone()) {
-            engine.event(&volume, "multipath", text);
+            node.event(&volume, "multipath", text);
         }
     }
 }
 
-fn device_of(engine: &Engine, volume: &str) -> Option<PathBuf> {
-    engine.volumes.find(volume)?.device.clone()
-}
-
 /// Checks the paths of every volume whose key, paths or number of registrations have changed, or that has a path held back.
-fn check_paths(engine: &Engine, told: &mut Told) {
+fn check_paths(node: &LocalNode, volumes: &dyn VolumeDevices, told: &mut Told) {
     let mut seen = BTreeMap::new();
-    for (volume, _generation, key) in engine.memberships() {
-        let Some(device) = device_of(engine, &volume) else { continue };
-        let Some(map) = paths::Map::of(engine, &device) else { continue };
+    for (volume, _generation, key) in node.memberships() {
+        let Some(device) = volumes.devices().remove(&volume) else { continue };
+        let Some(map) = paths::Map::of(node, &device) else { continue };
         let now = map.census(key);
         let has_changed = told.paths.get(&volume) != Some(&now);
         let mut problems = Vec::new();
@@ -213,7 +209,7 @@ fn check_paths(engine: &Engine, told: &mut Told) {
             problems.extend(write_cache::refresh(&device).err());
         }
         for text in problems.into_iter().filter(|text| told.texts.insert(text.clone())) {
-            engine.event(&volume, "multipath", text);
+            node.event(&volume, "multipath", text);
         }
         seen.insert(volume, now);
     }
@@ -235,12 +231,8 @@ struct Told {
     paths: BTreeMap<String, paths::Census>,
 }
 
-fn look(engine: &Weak<Engine>, queueing: &Queueing, told: &mut Told) -> Option<()> {
-    let engine = engine.upgrade()?;
-    if engine.is_stopping() {
-        return None;
-    }
-    tell_keys(&engine, told);
+fn look(node: &LocalNode, volumes: &dyn VolumeDevices, queueing: &Queueing, told: &mut Told) -> Duration {
+    tell_keys(node, volumes, told);
     let found = std::mem::take(&mut *queueing.lock());
     for (name, (volume, by_kernel)) in found {
         // Else multipathd has the device queue again whenever a path comes back. It may not run.
@@ -262,12 +254,12 @@ fn look(engine: &Weak<Engine>, queueing: &Queueing, told: &mut Told) -> Option<(
             ),
         };
         if told.texts.insert(text.clone()) {
-            engine.event(&volume, kind, text);
+            node.event(&volume, kind, text);
         }
     }
-    check_paths(&engine, told);
-    paths::release_unused(&engine);
-    Some(())
+    check_paths(node, volumes, told);
+    paths::release_unused(node, volumes);
+    LOOK_EVERY
 }
 
 /// Name of a device as device-mapper has it, if it is a multipath one.

@@ -15,8 +15,8 @@
 use super::effects::Running;
 use super::lun::{WitnessLun, is_witness};
 use crate::engine::Engine;
-use crate::engine::volumes::NOT_SHARED;
 use crate::node::clock::boot_ms;
+use crate::san::scanner::NOT_SHARED;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::Witness as Config;
 use csv_cluster::quorum::VoterId as Voter;

@@ -10,9 +10,10 @@
 //!   every path for that.
 //! * Each hold is a file in the run directory, so that the next csvd releases it, and no path that an administrator failed.
 
-use super::{ask, device_of, map_of};
-use crate::engine::Engine;
-use crate::engine::luns::disks_below;
+use super::{ask, map_of};
+use crate::node::LocalNode;
+use crate::san::VolumeDevices;
+use crate::san::scanner::disks_below;
 use csv_lun::reservation::{ReservationError, Reservations};
 use std::collections::BTreeSet;
 use std::fs;
@@ -96,12 +97,12 @@ pub(super) struct Map {
 
 impl Map {
     /// `None` for any other device. NVMe registers a host, not a path.
-    pub(super) fn of(engine: &Engine, device: &Path) -> Option<Map> {
+    pub(super) fn of(node: &LocalNode, device: &Path) -> Option<Map> {
         map_of(device)?;
         let mut disks = disks_below(device.canonicalize().ok()?.file_name()?);
         disks.sort();
         let is_scsi = disks.iter().all(|disk| disk.starts_with("sd"));
-        is_scsi.then(|| Map { device: device.to_owned(), disks, held_dir: held_dir(engine) })
+        is_scsi.then(|| Map { device: device.to_owned(), disks, held_dir: held_dir(node) })
     }
 
     pub(super) fn census(&self, key: u64) -> Census {
@@ -160,14 +161,14 @@ pub(super) fn without_failed(device: &Path, mut disks: Vec<String>) -> Vec<Strin
 }
 
 /// Releases the held paths of LUNs on which this node is no longer to have a key.
-pub(super) fn release_unused(engine: &Engine) {
-    let dir = held_dir(engine);
+pub(super) fn release_unused(node: &LocalNode, volumes: &dyn VolumeDevices) {
+    let dir = held_dir(node);
     let files = fs::read_dir(&dir).into_iter().flatten().flatten();
     let mut unused: BTreeSet<String> = files.filter_map(|file| file.file_name().into_string().ok()).collect();
-    for (volume, _generation, _key) in engine.memberships() {
+    for (volume, _generation, _key) in node.memberships() {
         // A csvd that has just started has not found the device yet, while csvfs still writes to it.
-        let Some(device) = device_of(engine, &volume) else { return };
-        if let Some(map) = Map::of(engine, &device) {
+        let Some(device) = volumes.devices().remove(&volume) else { return };
+        if let Some(map) = Map::of(node, &device) {
             unused.retain(|disk| !map.disks.contains(disk));
         }
     }
@@ -187,8 +188,8 @@ fn release(held_dir: &Path, disk: &str) {
     }
 }
 
-fn held_dir(engine: &Engine) -> PathBuf {
-    engine.config.run_dir.join(HELD_DIR)
+fn held_dir(node: &LocalNode) -> PathBuf {
+    node.config.run_dir.join(HELD_DIR)
 }
 
 fn open(disk: &str) -> Result<Reservations, ReservationError> {

@@ -6,7 +6,7 @@
 
 use super::paths::without_failed;
 use super::{ask, map_name};
-use crate::engine::luns::disks_below;
+use crate::san::scanner::disks_below;
 use std::fs;
 use std::path::Path;
 

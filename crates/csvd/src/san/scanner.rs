@@ -2,10 +2,9 @@
 //! is waited for only so long, and a disk whose thread still hangs is not asked again.
 //!
 //! Several disks may carry one label: paths of one LUN, and copies that the storage made of it. Of these the one counts on which the
-//! owners' signs of life have come furthest. A copy that is there alone is found out later ([`super::copies`]).
+//! owners' signs of life have come furthest. A copy that is there alone is found out later ([`crate::engine::copies`]).
 
-use super::volumes::NOT_SHARED;
-use crate::san::multipath;
+use super::multipath;
 use csv_lun::{Lun, LunOptions};
 use csv_types::config::LocalConfig;
 use csv_types::{LifeSign, VolumeId};
@@ -16,6 +15,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
+
+/// Devices that cannot be a LUN of a cluster.
+pub(crate) const NOT_SHARED: [&str; 5] = ["loop", "ram", "sr", "zram", "fd"];
 
 /// For all disks together.
 const LOOK_LIMIT: Duration = Duration::from_secs(5);
@@ -30,13 +32,13 @@ type Answers = BTreeMap<PathBuf, Option<(VolumeId, LifeSign)>>;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Looker {
+pub(crate) struct LunScanner {
     asked: Arc<Mutex<BTreeSet<PathBuf>>>,
     /// The disks there were at the last look, and when that was.
     last: Mutex<Option<(Vec<PathBuf>, Instant)>>,
 }
 
-impl Looker {
+impl LunScanner {
     /// Where these volumes' LUNs are, as the administrator says or by their labels. Takes up to [`LOOK_LIMIT`], and what multipath
     /// needs for a path that is alone.
     pub(crate) fn find(
@@ -82,7 +84,7 @@ impl Looker {
         self.carries_within(device, id, LOOK_LIMIT)
     }
 
-    /// As [`Looker::carries`], with another time limit.
+    /// As [`LunScanner::carries`], with another time limit.
     pub(crate) fn carries_within(&self, device: &Path, id: VolumeId, limit: Duration) -> bool {
         let answers = self.ask(&[device.to_owned()], limit, label_of);
         answers.get(device).is_some_and(|found| carries(*found, id))
@@ -193,7 +195,7 @@ pub(crate) fn disks_below(device: &OsStr) -> Vec<String> {
 }
 
 /// How far the owners had come on this disk, if it carries a label.
-pub(super) fn sign_of(device: &Path) -> Option<LifeSign> {
+pub(crate) fn sign_of(device: &Path) -> Option<LifeSign> {
     label_of(device).map(|(_volume, sign)| sign)
 }
 
@@ -227,7 +229,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_hangs_holds_nobody_and_is_asked_once() {
-        let looker = Looker::default();
+        let scanner = LunScanner::default();
         let (release, held) = mpsc::channel::<()>();
         let held = Arc::new(Mutex::new(held));
         let (begun, begins) = mpsc::channel();
@@ -241,20 +243,20 @@ mod tests {
         let disks = [PathBuf::from(MULTIPATH), PathBuf::from(PATH)];
         for _ in 0..2 {
             // The other one may not be told in so short a time; what counts is that this returns.
-            looker.ask(&disks, Duration::from_millis(10), read.clone());
+            scanner.ask(&disks, Duration::from_millis(10), read.clone());
         }
         let asked = || begins.recv_timeout(Duration::from_secs(20)).unwrap();
         let mut first = [asked(), asked()];
         first.sort();
         assert_eq!(first, disks);
-        assert!(looker.asked.lock().contains(Path::new(MULTIPATH)));
+        assert!(scanner.asked.lock().contains(Path::new(MULTIPATH)));
         drop(release);
         let deadline = Instant::now() + Duration::from_secs(20);
-        while !looker.asked.lock().is_empty() {
+        while !scanner.asked.lock().is_empty() {
             assert!(Instant::now() < deadline);
             std::thread::yield_now();
         }
-        let answers = looker.ask(&disks, Duration::from_secs(20), read);
+        let answers = scanner.ask(&disks, Duration::from_secs(20), read);
         assert_eq!(answers.len(), 2);
         assert_eq!(pick(&disks, &answers, id()), Some(MULTIPATH.into()));
         assert!(begins.try_iter().filter(|disk| disk == Path::new(MULTIPATH)).count() == 1);
