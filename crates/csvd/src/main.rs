@@ -10,7 +10,6 @@ mod canonical;
 mod consensus;
 mod console_address;
 mod daemon;
-mod directories;
 mod engine;
 mod network;
 mod node;
@@ -19,6 +18,7 @@ mod san;
 mod server;
 mod supervisor;
 mod tickle;
+mod volumes;
 mod watchdog;
 
 use anyhow::Context;

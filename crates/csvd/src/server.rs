@@ -7,11 +7,11 @@ mod audit;
 mod renewal;
 
 use crate::daemon::Daemon;
-use crate::engine::agent::Agent;
-use crate::engine::fence_request::fence_node;
 use crate::engine::{Engine, check};
 use crate::requests;
 use crate::supervisor::{Order, Supervisor};
+use crate::volumes::agent::Agent;
+use crate::volumes::fence_request::fence_node;
 use anyhow::{Context, anyhow, bail};
 use csv_api_client::client::{ClientError, read_line};
 use csv_api_server::audit::{HERE, root};

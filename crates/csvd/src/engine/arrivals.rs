@@ -6,8 +6,8 @@
 //! coordinator, and everybody else goes on.
 
 use super::Engine;
-use super::agent::Agent;
 use super::volumes::Volumes;
+use crate::volumes::agent::Agent;
 use csv_cluster::failover::{PathState, VolumeReport};
 use csv_types::VolumeId;
 use csv_types::admin::Request;

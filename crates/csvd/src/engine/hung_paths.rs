@@ -4,8 +4,8 @@
 //! the volume like any fenced one.
 
 use super::Engine;
-use super::agent::Agent;
 use crate::san::others_reach;
+use crate::volumes::agent::Agent;
 use csv_cluster::db::Command;
 use csv_cluster::hang::{ALONE_MS, Hang};
 use std::collections::BTreeMap;

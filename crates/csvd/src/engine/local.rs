@@ -3,8 +3,8 @@
 //! [`crate::node::LocalNode::contact_limit`].
 
 use super::Engine;
-use super::agent::Agent;
 use crate::node::rpc::AskNode;
+use crate::volumes::agent::Agent;
 use csv_api_client::model::ClusterStatus;
 use csv_cluster::db::{Node, NodeState};
 use csv_cluster::failover::NodeReport;

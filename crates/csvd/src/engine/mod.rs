@@ -14,25 +14,17 @@
 //! the other nodes take over.
 
 mod absent;
-pub(crate) mod agent;
 mod arrivals;
 pub(crate) mod backup;
 pub(crate) mod check;
-mod copies;
-pub(crate) mod fence_request;
-pub(crate) mod fence_test;
 pub(crate) mod groups;
-mod growth;
 pub(crate) mod handler;
-mod health;
 mod history;
 mod hung_paths;
-mod last_key;
 pub(crate) mod lifecycle;
 pub(crate) mod local;
 pub(crate) mod manager;
 pub(crate) mod open_files;
-mod registrations;
 pub(crate) mod removal;
 pub(crate) mod stop;
 mod system_disk;

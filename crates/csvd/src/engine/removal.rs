@@ -6,11 +6,11 @@
 //! (`generation_floor`) and stay, because the volume may have been added again.
 
 use super::Engine;
-use super::agent::Agent;
 use crate::node::events::new_event;
 use crate::node::rpc::AskNode;
 use crate::san::fencing::Fencing;
 use crate::san::multipath;
+use crate::volumes::agent::Agent;
 use anyhow::{Context, Result, bail};
 use csv_cluster::agent::Outcome;
 use csv_cluster::db::{Command, Event, EventKind, Volume, parse_own_key, reservation_key};

@@ -2,7 +2,7 @@
 //! LUN what is free, piece by piece, and leaves the storage alone in between for longer than each piece took.
 
 use super::Engine;
-use super::agent::Agent;
+use crate::volumes::agent::Agent;
 use anyhow::{Result, bail};
 use csv_cluster::db::{Command, VolumeState, trimmed_key};
 use csv_types::admin::{Answer, Request};

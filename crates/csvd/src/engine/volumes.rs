@@ -4,10 +4,8 @@
 //! The list of what runs is asked from everywhere, also from network threads: its lock is never held over I/O, nor while an
 //! agent is waited for. [`Volumes::reconcile`], which does both, runs in one thread at a time.
 
-use super::agent::Agent;
 use super::arrivals::Arrivals;
 use super::{Engine, removal};
-use crate::directories::{Directories, Plan};
 use crate::node::clock::boot_ms;
 use crate::node::db::Db;
 use crate::node::proposer::mark_key;
@@ -15,6 +13,8 @@ use crate::san::VolumeDevices;
 use crate::san::scanner::LunScanner;
 use crate::supervisor::unresponsive::MustStop;
 use crate::supervisor::{Order, Supervisor, VolumePaths};
+use crate::volumes::agent::Agent;
+use crate::volumes::directories::{Directories, Plan};
 use anyhow::{Context, Result};
 use csv_cluster::db::{ClusterDb, MemberState, NodeState};
 use csv_types::config::{ClusterConfig, Config, LocalConfig, VolumeConfig};

@@ -8,7 +8,7 @@
 //! Whatever fails before the old csvfs ends leaves that as it was.
 
 use super::{STATE_LIMIT, Server};
-use crate::engine::agent::Agent;
+use crate::volumes::agent::Agent;
 use anyhow::{Context, ensure};
 use csv_cluster::db::{Command, Volume, VolumeState};
 use csv_types::admin::{Answer, Request, RoleKind, RoleStatus};

@@ -25,7 +25,7 @@ pub(super) struct Needs {
     availability: Availability,
     /// [`Availability::all`], and a number that grows whenever it or `missing` changes.
     volumes: (Arc<BTreeMap<String, bool>>, u64),
-    /// [`crate::directories::Directories::missing`].
+    /// [`crate::volumes::directories::Directories::missing`].
     missing: Vec<String>,
     resources: BTreeMap<String, Need>,
 }

@@ -4,9 +4,14 @@
 //! What it knows by itself (the registered generation, who was fenced for the present take-over) is lost with csvd; the
 //! decision function is made for that.
 
+mod fence_test;
+mod growth;
+mod health;
+mod last_key;
+mod registrations;
+
 use super::copies::{Notes, WrongDisk};
-use super::registrations::Registrations;
-use super::{Engine, growth, health, last_key};
+use crate::engine::Engine;
 use crate::node::proposer::{mark_key, mark_of};
 use crate::san::fencing::Fencing;
 use crate::san::{multipath, scanner};
@@ -24,6 +29,7 @@ use csv_lun::{Lun, LunOptions};
 use csv_types::admin::{Answer, Request, RoleKind, RoleOrder, RoleStatus, TakeOrder};
 use csv_types::{Epoch, LifeSign, NodeId, Reason};
 use parking_lot::{Condvar, Mutex};
+use registrations::Registrations;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -200,11 +206,11 @@ impl Agent {
     }
 
     /// See [`super::hung_paths`].
-    pub(super) fn needs_fence_if_alone(&self) -> bool {
+    pub(crate) fn needs_fence_if_alone(&self) -> bool {
         self.state.lock().needs_fence_if_alone
     }
 
-    pub(super) fn report_path_failed(&self) {
+    pub(crate) fn report_path_failed(&self) {
         self.state.lock().is_stall_a_failure = true;
         self.wake();
     }
@@ -621,7 +627,7 @@ impl Agent {
         // Before the key is noted, so that a refusal does not use up an admission.
         let tested = match (step, &self.device) {
             (Step::Register { generation }, Some(device)) => {
-                super::fence_test::before_registration(engine, &self.volume.name, device, *generation)
+                fence_test::before_registration(engine, &self.volume.name, device, *generation)
             }
             _ => Ok(()),
         };

@@ -4,8 +4,8 @@
 //!
 //! The question stays in the database, so that a node that was away looks when it comes back.
 
-use super::Engine;
-use super::agent::Agent;
+use super::Agent;
+use crate::engine::Engine;
 use crate::san::{multipath, scanner};
 use anyhow::{Context, Result};
 use csv_cluster::db::{Command, Growth, grow_key, rescan_key, seen_key};

@@ -1,6 +1,6 @@
 //! Runs the [deferred fence test](csv_node_tools::fence_test::deferred) of a volume, and keeps a node that fails it off the LUN.
 
-use super::Engine;
+use crate::engine::Engine;
 use anyhow::{Result, bail};
 use csv_cluster::db::{Command, parse_own_key, reservation_key};
 use csv_lun::array::Array;

@@ -10,7 +10,7 @@
 //!
 //! A copy may be younger than the report. So the disk is watched after that until it goes on, as only the LUN does.
 
-use super::Engine;
+use crate::engine::Engine;
 use csv_cluster::db::volume::health::{noted_sign, sign_key};
 use csv_cluster::db::{ClusterDb, Command, NodeState, Volume};
 use csv_lun::{Lun, LunOptions};
@@ -23,25 +23,25 @@ const NOTE_EVERY: Duration = Duration::from_secs(60);
 
 /// What a disk is that is not the volume's LUN.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct WrongDisk {
+pub(crate) struct WrongDisk {
     /// What it is.
-    pub(super) what: String,
+    pub(crate) what: String,
     /// How that is known, and what the administrator can do.
-    pub(super) to_do: String,
+    pub(crate) to_do: String,
     /// A copy: how far its owners had come.
-    pub(super) stands_at: Option<LifeSign>,
+    pub(crate) stands_at: Option<LifeSign>,
 }
 
 /// When the owner's sign of life is to be noted, and which.
 #[derive(Debug, Default)]
-pub(super) struct Notes {
+pub(crate) struct Notes {
     /// The last look, and the sign there was then.
     last: Option<(Instant, LifeSign)>,
 }
 
 impl Notes {
     /// The sign to be noted now, if one is due.
-    pub(super) fn due(&mut self, sign: LifeSign, now: Instant) -> Option<LifeSign> {
+    pub(crate) fn due(&mut self, sign: LifeSign, now: Instant) -> Option<LifeSign> {
         match self.last {
             Some((_, before)) if before.epoch == sign.epoch => {}
             // The label has the epoch since before the mount.
@@ -66,7 +66,7 @@ fn sign_note(db: &ClusterDb, volume: &str, sign: LifeSign) -> Option<Command> {
 
 impl Engine {
     /// The owner's name, while it has told this csvd nothing yet. It is in contact with the majority, and so it will.
-    pub(super) fn untold(&self, volume: &str) -> Option<String> {
+    pub(crate) fn untold(&self, volume: &str) -> Option<String> {
         let (owner, name) = {
             let db = self.db.read();
             let owner = db.volumes.get(volume)?.owner.filter(|owner| *owner != self.me())?;
@@ -77,7 +77,7 @@ impl Engine {
     }
 
     /// The command that notes how far the volume has come; `None` when more is noted already.
-    pub(super) fn note_sign(&self, volume: &str, sign: LifeSign) -> Option<Command> {
+    pub(crate) fn note_sign(&self, volume: &str, sign: LifeSign) -> Option<Command> {
         sign_note(&self.db.read(), volume, sign)
     }
 
@@ -90,14 +90,14 @@ impl Engine {
     }
 
     /// Does nothing speak against this disk being the volume's LUN?
-    pub(super) fn is_lun(&self, volume: &str, device: &Path) -> bool {
+    pub(crate) fn is_lun(&self, volume: &str, device: &Path) -> bool {
         let volume = self.db.read().volumes.get(volume).cloned();
         volume.is_some_and(|volume| self.wrong_disk(&volume, device).is_none())
     }
 
     /// What this disk is, if it is not the volume's LUN; `None` when nothing speaks against it. May take as long as the disk
     /// does.
-    pub(super) fn wrong_disk(&self, volume: &Volume, device: &Path) -> Option<WrongDisk> {
+    pub(crate) fn wrong_disk(&self, volume: &Volume, device: &Path) -> Option<WrongDisk> {
         let known = self.known_sign(volume);
         let lun = Lun::open(device, LunOptions { read_only: true, ..LunOptions::default() }).ok()?;
         // A storage may show nothing to a node that is not registered.
