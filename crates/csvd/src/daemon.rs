@@ -342,14 +342,14 @@ impl Daemon {
         engine.control.incarnation.make_last();
         crate::api::LEDGER.helpers.end();
         self.runtime.block_on(stop::release_roles(&engine));
-        let agents = engine.volumes.all();
-        for agent in &agents {
-            agent.volume.collect_events(&self.events);
+        let volumes = engine.volumes.all();
+        for local in &volumes {
+            local.csvfs.collect_events(&self.events);
         }
         engine.volumes.stop_all();
         let in_doubt =
-            agents.iter().filter(|agent| agent.may_write_late() || !agent.volume.has_ended_in_order());
-        let mut to_fence: Vec<String> = in_doubt.map(|agent| agent.volume.name.clone()).collect();
+            volumes.iter().filter(|local| local.agent.may_write_late() || !local.csvfs.has_ended_in_order());
+        let mut to_fence: Vec<String> = in_doubt.map(|local| local.name.clone()).collect();
         // Nobody has seen whether the last writes of their unmount have failed.
         to_fence.extend(engine.db.read().volumes_of(engine.me()).into_iter().map(str::to_owned));
         if engine.groups.is_quiet()

@@ -110,8 +110,8 @@ fn collect(daemon: &Daemon) {
     loop {
         std::thread::sleep(COLLECT_EVERY);
         let Ok(engine) = daemon.engine() else { continue };
-        for agent in engine.volumes.all() {
-            agent.volume.collect_news(&daemon.events);
+        for local in engine.volumes.all() {
+            local.csvfs.collect_news(&daemon.events);
         }
         daemon.block_on(engine.forwarder.forward());
     }

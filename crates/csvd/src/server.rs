@@ -10,7 +10,7 @@ use crate::daemon::Daemon;
 use crate::engine::{Engine, check};
 use crate::requests;
 use crate::supervisor::{Order, Supervisor};
-use crate::volumes::agent::Agent;
+use crate::volumes::LocalVolume;
 use crate::volumes::fence_request::fence_node;
 use anyhow::{Context, anyhow, bail};
 use csv_api_client::client::{ClientError, read_line};
@@ -158,8 +158,8 @@ impl Server {
             Request::State { volume } => self.state(volume.as_deref()),
             Request::Events { after } => {
                 if let Ok(engine) = self.daemon.engine() {
-                    for agent in engine.volumes.all() {
-                        agent.volume.collect_events(&self.daemon.events);
+                    for local in engine.volumes.all() {
+                        local.csvfs.collect_events(&self.daemon.events);
                     }
                 }
                 Ok(Answer::Events { events: self.daemon.events.after(*after) })
@@ -181,7 +181,9 @@ impl Server {
                 Ok(Answer::Ok)
             }
             Request::News { volume } => {
-                self.find(volume)?.hear_news();
+                let local = self.find(volume)?;
+                local.csvfs.hear_news();
+                local.agent.wake();
                 Ok(Answer::Ok)
             }
             Request::Task { volume, id, query } => {
@@ -230,18 +232,17 @@ impl Server {
         })
     }
 
-    fn find(&self, name: &str) -> anyhow::Result<Arc<Agent>> {
+    fn find(&self, name: &str) -> anyhow::Result<Arc<LocalVolume>> {
         let engine = self.daemon.engine()?;
         engine.volumes.find(name).with_context(|| {
-            let names: Vec<String> =
-                engine.volumes.all().iter().map(|agent| agent.volume.name.clone()).collect();
+            let names: Vec<String> = engine.volumes.all().iter().map(|local| local.name.clone()).collect();
             let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
             format!("there is no volume \"{name}\"; volumes here: {names}")
         })
     }
 
     fn pass_on(&self, name: &str, request: &Request) -> anyhow::Result<Answer> {
-        let agent = self.find(name)?;
+        let local = self.find(name)?;
         let limit = if let Request::Snapshot { limit: Some(limit), .. } = request {
             *limit * 5 / 4
         } else {
@@ -253,13 +254,13 @@ impl Server {
         loop {
             let may_wait = is_of_user && began.elapsed() < RESTART_LIMIT;
             // The present csvfs is about to exit, which would leave the outcome unknown.
-            if !(may_wait && agent.volume.has_successor()) {
-                match agent.volume.ask(request, limit) {
+            if !(may_wait && local.csvfs.has_successor()) {
+                match local.csvfs.ask(request, limit) {
                     // Nothing was sent, and the next csvfs may be about to listen.
                     Err(ClientError::Connect { .. }) if may_wait => {}
                     Err(ClientError::Unknown { .. })
                         if may_wait && matches!(request, Request::Map { .. }) => {}
-                    answer => return answer.map_err(|e| anyhow!(self.explain(&agent.volume, &e))),
+                    answer => return answer.map_err(|e| anyhow!(self.explain(&local.csvfs, &e))),
                 }
             }
             thread::sleep(RESTART_LIMIT / 100);
@@ -293,28 +294,28 @@ impl Server {
     /// After a power cut csvd must not bring the volume back by itself. That csvfs dies instead of answering is
     /// what is wanted.
     fn crash(&self, name: &str, request: &Request) -> anyhow::Result<Answer> {
-        let agent = self.find(name)?;
-        agent.volume.order(Order::StayDead);
-        match agent.volume.ask(request, STATE_LIMIT) {
+        let local = self.find(name)?;
+        local.csvfs.order(Order::StayDead);
+        match local.csvfs.ask(request, STATE_LIMIT) {
             Ok(_) | Err(ClientError::Unknown { .. }) => Ok(Answer::Ok),
             Err(
                 e @ (ClientError::Refused(_) | ClientError::Connect { .. } | ClientError::Protocol { .. }),
             ) => {
-                agent.volume.order(Order::Run);
-                bail!("{}", self.explain(&agent.volume, &e))
+                local.csvfs.order(Order::Run);
+                bail!("{}", self.explain(&local.csvfs, &e))
             }
         }
     }
 
     fn state(&self, name: Option<&str>) -> anyhow::Result<Answer> {
         let engine = self.daemon.engine()?;
-        let agents = match name {
+        let volumes = match name {
             Some(name) => vec![self.find(name)?],
             None => engine.volumes.all(),
         };
         let mut rows: Vec<VolumeState> = Vec::new();
-        for agent in agents {
-            let volume = &agent.volume;
+        for local in volumes {
+            let volume = &local.csvfs;
             let request = Request::State { volume: Some(volume.name.clone()) };
             match volume.ask(&request, STATE_LIMIT) {
                 Ok(Answer::State { rows: more }) => rows.extend(more),

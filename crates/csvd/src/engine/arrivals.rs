@@ -7,7 +7,7 @@
 
 use super::Engine;
 use super::volumes::Volumes;
-use crate::volumes::agent::Agent;
+use crate::volumes::{LocalVolume, copies};
 use csv_cluster::failover::{PathState, VolumeReport};
 use csv_types::VolumeId;
 use csv_types::admin::Request;
@@ -67,17 +67,17 @@ impl Volumes {
         {
             return BTreeSet::new();
         }
-        let lacking: Vec<(Arc<Agent>, VolumeId)> = self
+        let lacking: Vec<(Arc<LocalVolume>, VolumeId)> = self
             .all()
             .into_iter()
-            .filter(|agent| agent.device.is_none() || found_none(&agent.report()))
-            .filter_map(|agent| wanted.get(&agent.volume.name).map(|id| (agent.clone(), *id)))
+            .filter(|local| local.device.is_none() || found_none(&local.agent.report()))
+            .filter_map(|local| wanted.get(&local.name).map(|id| (local.clone(), *id)))
             .collect();
-        let has_none = |agent: &Agent| agent.device.is_none() || agent.wrong_disk().is_some();
+        let has_none = |local: &LocalVolume| local.device.is_none() || local.agent.wrong_disk().is_some();
         let unknown: Vec<(String, VolumeId)> = lacking
             .iter()
-            .filter(|(agent, _)| has_none(agent))
-            .map(|(agent, id)| (agent.volume.name.clone(), *id))
+            .filter(|(local, _)| has_none(local))
+            .map(|(local, id)| (local.name.clone(), *id))
             .collect();
         let found = if !unknown.is_empty() && self.scanner.is_due(&engine.config) {
             self.scanner.find(&engine.config, &unknown)
@@ -91,26 +91,26 @@ impl Volumes {
             configured.collect()
         };
         let mut arrived = BTreeSet::new();
-        for (agent, id) in lacking {
-            let device = match &agent.device {
-                Some(device) if !has_none(&agent) => {
+        for (local, id) in lacking {
+            let device = match &local.device {
+                Some(device) if !has_none(&local) => {
                     Some(device).filter(|device| self.scanner.carries(device, id))
                 }
-                Some(_) | None => found.get(&agent.volume.name),
+                Some(_) | None => found.get(&local.name),
             };
             if let Some(device) = device.cloned()
-                && engine.is_lun(&agent.volume.name, &device)
-                && self.use_now(engine, &agent, &device)
+                && copies::is_lun(engine, &engine.reports, &local.name, &device)
+                && self.use_now(engine, &local, &device)
             {
-                arrived.insert(agent.volume.name.clone());
+                arrived.insert(local.name.clone());
             }
         }
         arrived
     }
 
     /// True when the agent has ended, and its csvfs ends or has.
-    fn use_now(&self, engine: &Engine, agent: &Agent, device: &Path) -> bool {
-        let name = &agent.volume.name;
+    fn use_now(&self, engine: &Engine, local: &LocalVolume, device: &Path) -> bool {
+        let name = &local.name;
         {
             let mut past = self.arrivals.0.lock();
             if !past.may_restart(name, Instant::now()) {
@@ -119,11 +119,11 @@ impl Volumes {
             past.restarted.insert(name.clone(), Instant::now());
         }
         // Its agent would start the next one without the LUN.
-        agent.end();
+        local.agent.end();
         let found = format!("the LUN of {name} is now available ({})", device.display());
         let renewal = Request::Renew { volume: name.clone() };
-        let renewed = match agent.volume.pid() {
-            Some(_) => agent.volume.ask(&renewal, RENEW_LIMIT).map(drop),
+        let renewed = match local.csvfs.pid() {
+            Some(_) => local.csvfs.ask(&renewal, RENEW_LIMIT).map(drop),
             None => Ok(()),
         };
         let text = match renewed {

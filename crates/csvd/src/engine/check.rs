@@ -182,8 +182,8 @@ pub(crate) async fn locks(engine: &Arc<Engine>, volume: &str) -> (Vec<LockRow>, 
 }
 
 async fn own_locks(engine: &Engine, volume: String) -> NodeLocks {
-    let agent = engine.volumes.find(&volume).ok_or_else(|| format!("there is no volume \"{volume}\""))?;
-    let ask = move || agent.volume.ask(&Request::Locks { volume }, LOCKS_LIMIT);
+    let local = engine.volumes.find(&volume).ok_or_else(|| format!("there is no volume \"{volume}\""))?;
+    let ask = move || local.csvfs.ask(&Request::Locks { volume }, LOCKS_LIMIT);
     match tokio::task::spawn_blocking(ask).await {
         Ok(Ok(Answer::Locks { rows, .. })) => Ok(rows),
         Ok(Ok(other)) => Err(format!("unexpected reply from csvfs: {other:?}")),
@@ -212,7 +212,7 @@ async fn facts(engine: &Arc<Engine>) -> NodeFacts {
     let host = tokio::task::spawn_blocking(host::facts);
     let known: Vec<(String, VolumeId)> =
         engine.db.read().volumes.values().map(|volume| (volume.name.clone(), volume.id)).collect();
-    let device = |name: &str| engine.volumes.find(name).and_then(|agent| agent.device.clone());
+    let device = |name: &str| engine.volumes.find(name).and_then(|local| local.device.clone());
     let volumes: Vec<(String, VolumeId, Option<PathBuf>)> = known
         .into_iter()
         .map(|(name, id)| {

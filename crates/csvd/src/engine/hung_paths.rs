@@ -5,7 +5,7 @@
 
 use super::Engine;
 use crate::san::others_reach;
-use crate::volumes::agent::Agent;
+use crate::volumes::LocalVolume;
 use csv_cluster::db::Command;
 use csv_cluster::hang::{ALONE_MS, Hang};
 use std::collections::BTreeMap;
@@ -20,11 +20,11 @@ pub(super) fn watch(engine: &Arc<Engine>) {
     engine.repeat("hung-paths", move |engine| {
         let engine = engine.upgrade().filter(|engine| !engine.is_stopping())?;
         let mut stalled = BTreeMap::new();
-        for agent in engine.volumes.all().iter().filter(|agent| agent.needs_fence_if_alone()) {
-            let name = &agent.volume.name;
+        for local in engine.volumes.all().iter().filter(|local| local.agent.needs_fence_if_alone()) {
+            let name = &local.name;
             let mut hang = hangs.remove(name).unwrap_or_default();
             if hang.observe(engine.quorum.now_ms(), others_reach(&engine, &engine.peers, name)) {
-                request_fence(&engine, agent);
+                request_fence(&engine, local);
             }
             stalled.insert(name.clone(), hang);
         }
@@ -33,8 +33,8 @@ pub(super) fn watch(engine: &Arc<Engine>) {
     });
 }
 
-fn request_fence(engine: &Engine, agent: &Agent) {
-    let (name, node) = (agent.volume.name.clone(), engine.me());
+fn request_fence(engine: &Engine, local: &LocalVolume) {
+    let (name, node) = (local.name.clone(), engine.me());
     let reason =
         format!("its I/O to the LUN hangs, while other nodes have reached the LUN for {} s", ALONE_MS / 1000);
     let (epoch, generation, is_owner) = {
@@ -45,7 +45,7 @@ fn request_fence(engine: &Engine, agent: &Agent) {
     };
     if is_owner {
         // The manager moves the volume, and the next owner fences this node.
-        return agent.report_path_failed();
+        return local.agent.report_path_failed();
     }
     let fence = Command::VolumeFence { name, epoch, node, generation, reason };
     if let Err(error) = engine.proposer.propose_blocking(fence, PROPOSE_LIMIT) {

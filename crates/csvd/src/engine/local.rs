@@ -4,7 +4,7 @@
 
 use super::Engine;
 use crate::node::rpc::AskNode;
-use crate::volumes::agent::Agent;
+use crate::volumes::LocalVolume;
 use csv_api_client::model::ClusterStatus;
 use csv_cluster::db::{Node, NodeState};
 use csv_cluster::failover::NodeReport;
@@ -105,18 +105,18 @@ impl Engine {
         if must_stop && !self.groups.is_quiet() {
             return Err("resources are online on this node although they must be stopped".to_owned());
         }
-        for agent in self.volumes.all() {
-            if let Some(silence) = agent.stands_still() {
+        for local in self.volumes.all() {
+            if let Some(silence) = local.agent.stands_still() {
                 return Err(format!(
                     "the agent of {} has been stalled for {} s",
-                    agent.volume.name,
+                    local.name,
                     silence.as_secs()
                 ));
             }
-            if must_stop && agent.does_io() {
+            if must_stop && local.agent.does_io() {
                 return Err(format!(
                     "csvfs of {} is performing I/O although it must be suspended",
-                    agent.volume.name
+                    local.name
                 ));
             }
         }
@@ -135,7 +135,7 @@ impl Engine {
         };
         let Some(known) = known else { return };
         let reports = self.volumes.all();
-        if !reports.iter().all(|agent| agent.is_quiet()) || !self.groups.is_quiet() {
+        if !reports.iter().all(|local| local.agent.is_quiet()) || !self.groups.is_quiet() {
             return;
         }
         match self.control.incarnation.renew(known) {
@@ -153,12 +153,12 @@ impl Engine {
 
     /// Puts the report for the next beats together.
     pub(crate) fn report_changed(&self) {
-        let agents = self.volumes.all();
-        let told = |agent: &Arc<Agent>| Some((agent.volume.name.clone(), agent.first_report()?));
+        let volumes = self.volumes.all();
+        let told = |local: &Arc<LocalVolume>| Some((local.name.clone(), local.agent.first_report()?));
         let seen = self.groups.load.get();
         let report = NodeReport {
             incarnation: self.incarnation(),
-            volumes: agents.iter().filter_map(told).collect(),
+            volumes: volumes.iter().filter_map(told).collect(),
             load: seen.cpu_permille / 10,
             cpus: seen.cpus,
             memory_mib: self.config.memory_mib.unwrap_or_else(|| seen.for_machines_mib()),

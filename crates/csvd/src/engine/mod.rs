@@ -52,6 +52,7 @@ use crate::node::proposer::Proposer;
 use crate::node::reports::Reports;
 use crate::node::{Callback, LocalNode, NodeControl};
 use crate::san::{iscsi, multipath};
+use crate::volumes::agent::AgentLinks;
 use anyhow::Result;
 use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};
 use csv_net::{Peers, PeersOptions, Secrets, ServerOptions};
@@ -201,6 +202,17 @@ impl Engine {
         self.groups.start(self)?;
         DiskWitness::start(self)?;
         Ok(())
+    }
+
+    fn agent_links(self: &Arc<Self>) -> AgentLinks {
+        let engine = self.clone();
+        AgentLinks {
+            node: self.node.clone(),
+            proposer: self.proposer.clone(),
+            reports: self.reports.clone(),
+            routes: self.routes.clone(),
+            report_changed: Arc::new(move || engine.report_changed()),
+        }
     }
 
     pub(crate) fn witness_net(&self) -> Net {

@@ -8,9 +8,8 @@
 use super::Engine;
 use crate::node::events::new_event;
 use crate::node::rpc::AskNode;
-use crate::san::fencing::Fencing;
-use crate::san::multipath;
-use crate::volumes::agent::Agent;
+use crate::san::{fencing, multipath};
+use crate::volumes::LocalVolume;
 use anyhow::{Context, Result, bail};
 use csv_cluster::agent::Outcome;
 use csv_cluster::db::{Command, Event, EventKind, Volume, parse_own_key, reservation_key};
@@ -106,7 +105,7 @@ fn nodes_with_path(engine: &Engine, name: &str) -> BTreeSet<NodeId> {
         let db = engine.db.read();
         db.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect()
     };
-    let own = engine.volumes.find(name).map(|agent| agent.report());
+    let own = engine.volumes.find(name).map(|local| local.agent.report());
     let has_path = |node: &NodeId| {
         let report = if *node == engine.me() { own.clone() } else { engine.reports.volume(*node, name) };
         report.is_some_and(|report| report.path != PathState::None)
@@ -155,15 +154,15 @@ fn left_undone(said: &[(u32, NodeId, String)]) -> Option<BTreeMap<NodeId, String
 
 /// The volume of this agent is gone. When its csvfs has ended, keys up to that generation are taken off its LUN, in a thread of its
 /// own: a LUN that does not answer must not hold other volumes up. `leaving` is held until this node is done with the LUN.
-pub(super) fn leave(engine: &Arc<Engine>, agent: Arc<Agent>, leaving: Arc<str>, generation_max: u32) {
-    if agent.wrong_disk().is_some() {
+pub(super) fn leave(engine: &Arc<Engine>, local: Arc<LocalVolume>, leaving: Arc<str>, generation_max: u32) {
+    if local.agent.wrong_disk().is_some() {
         return;
     }
-    let Some(device) = agent.device.clone() else { return };
+    let Some(device) = local.device.clone() else { return };
     let engine = engine.clone();
-    let name = agent.volume.name.clone();
+    let name = local.name.clone();
     let thread = move || {
-        agent.volume.wait_ended();
+        local.csvfs.wait_ended();
         let (kind, text) = match free(&engine, &device, generation_max) {
             Ok(()) => {
                 (EventKind::LunFree, format!("the LUN of {name} is free: no key of this cluster is on it"))
@@ -202,7 +201,7 @@ fn free(engine: &Engine, device: &Path, generation_max: u32) -> Result<()> {
             continue;
         }
         // Opened anew each time: a path may have gone.
-        let mut fencing = Fencing::open(device)?;
+        let mut fencing = fencing::open(device)?;
         let Outcome::Keys(keys) = fencing.read_keys()? else { return Ok(()) };
         "keys of this cluster keep reappearing".clone_into(&mut why);
         let old = old_keys(id, &keys, generation_max);
@@ -220,7 +219,7 @@ fn free(engine: &Engine, device: &Path, generation_max: u32) -> Result<()> {
             None if round == 0 => continue,
             None => {
                 let key = reservation_key(id, me, generation_max);
-                fencing.register(key, |_| false)?;
+                fencing.register(key, &|_| false)?;
                 key
             }
         };

@@ -2,7 +2,7 @@
 //! LUN what is free, piece by piece, and leaves the storage alone in between for longer than each piece took.
 
 use super::Engine;
-use crate::volumes::agent::Agent;
+use crate::volumes::LocalVolume;
 use anyhow::{Result, bail};
 use csv_cluster::db::{Command, VolumeState, trimmed_key};
 use csv_types::admin::{Answer, Request};
@@ -23,17 +23,17 @@ pub(super) fn look(engine: &Weak<Engine>) -> Option<Duration> {
     let here = engine.upgrade().filter(|engine| !engine.is_stopping())?;
     let period_ms = here.db.read().settings.trim_period_ms;
     let due: Vec<_> =
-        here.volumes.all().into_iter().filter(|agent| is_due(&here, agent, period_ms)).collect();
+        here.volumes.all().into_iter().filter(|local| is_due(&here, local, period_ms)).collect();
     // While a volume is trimmed, which may take hours, the engine can end.
     drop(here);
-    due.iter().for_each(|agent| trim(engine, agent));
+    due.iter().for_each(|local| trim(engine, local));
     Some(Duration::from_millis(period_ms / 10).clamp(LOOK_MIN, LOOK_MAX))
 }
 
 /// Does this node own the volume, and is its time over? A volume that never was trimmed begins to wait now: after an update
 /// all of them would be due at once.
-fn is_due(engine: &Engine, agent: &Agent, period_ms: u64) -> bool {
-    let name = &agent.volume.name;
+fn is_due(engine: &Engine, local: &LocalVolume, period_ms: u64) -> bool {
+    let name = &local.name;
     let last = {
         let db = engine.db.read();
         let owns = |volume: &csv_cluster::db::Volume| {
@@ -62,9 +62,9 @@ fn note(engine: &Engine, volume: &str) {
     }
 }
 
-fn trim(engine: &Weak<Engine>, agent: &Agent) {
-    let name = &agent.volume.name;
-    let told = trim_pieces(engine, agent);
+fn trim(engine: &Weak<Engine>, local: &LocalVolume) {
+    let name = &local.name;
+    let told = trim_pieces(engine, local);
     let Some(engine) = engine.upgrade() else { return };
     match told {
         Ok(0) => {}
@@ -78,12 +78,12 @@ fn trim(engine: &Weak<Engine>, agent: &Agent) {
     note(&engine, name);
 }
 
-fn trim_pieces(engine: &Weak<Engine>, agent: &Agent) -> Result<u64> {
+fn trim_pieces(engine: &Weak<Engine>, local: &LocalVolume) -> Result<u64> {
     let (mut told, mut from) = (0, Some(0));
     while let Some(at) = from {
         let began = Instant::now();
-        let request = Request::Trim { volume: agent.volume.name.clone(), from: at };
-        let answer = agent.volume.ask(&request, PIECE_LIMIT)?;
+        let request = Request::Trim { volume: local.name.clone(), from: at };
+        let answer = local.csvfs.ask(&request, PIECE_LIMIT)?;
         let Answer::Trimmed { bytes, next, .. } = answer else { bail!("unexpected reply from csvfs") };
         (told, from) = (told + bytes, next);
         std::thread::sleep(began.elapsed() * PAUSE_FACTOR);

@@ -13,8 +13,11 @@ use crate::san::VolumeDevices;
 use crate::san::scanner::LunScanner;
 use crate::supervisor::unresponsive::MustStop;
 use crate::supervisor::{Order, Supervisor, VolumePaths};
+use crate::volumes::LocalVolume;
+use crate::volumes::adapters::{Device, LocalCsvfs};
 use crate::volumes::agent::Agent;
-use crate::volumes::directories::{Directories, Plan};
+use crate::volumes::agent::ports::Lun;
+use crate::volumes::directories::Directories;
 use anyhow::{Context, Result};
 use csv_cluster::db::{ClusterDb, MemberState, NodeState};
 use csv_types::config::{ClusterConfig, Config, LocalConfig, VolumeConfig};
@@ -31,19 +34,18 @@ use std::sync::{Arc, Weak};
 const BOOT_MS: u64 = 120_000;
 
 /// See the module.
-#[derive(Debug)]
 pub(crate) struct Volumes {
     config_path: PathBuf,
     /// Held while the configuration is written.
     writing: Mutex<()>,
-    running: Mutex<BTreeMap<String, Arc<Agent>>>,
+    running: Mutex<BTreeMap<String, Arc<LocalVolume>>>,
     /// Removed volumes whose LUN this node still uses. A name enters with the lock of `running` held.
     leaving: Mutex<Vec<Weak<str>>>,
     /// Everything was stopped: nothing is started any more. Changed with the lock of `running` held.
     closed: AtomicBool,
     pub(crate) scanner: Arc<LunScanner>,
     pub(super) arrivals: Arrivals,
-    pub(crate) directories: Directories,
+    pub(crate) directories: Arc<Directories>,
 }
 
 impl Volumes {
@@ -56,17 +58,17 @@ impl Volumes {
             closed: AtomicBool::new(false),
             scanner: Arc::default(),
             arrivals: Arrivals::default(),
-            directories: Directories::default(),
+            directories: Arc::default(),
         }
     }
 
     /// All agents.
-    pub(crate) fn all(&self) -> Vec<Arc<Agent>> {
+    pub(crate) fn all(&self) -> Vec<Arc<LocalVolume>> {
         self.running.lock().values().cloned().collect()
     }
 
     /// The agent of a volume.
-    pub(crate) fn find(&self, name: &str) -> Option<Arc<Agent>> {
+    pub(crate) fn find(&self, name: &str) -> Option<Arc<LocalVolume>> {
         self.running.lock().get(name).cloned()
     }
 
@@ -87,29 +89,14 @@ impl Volumes {
 
     /// Something has changed that agents look at.
     pub(crate) fn wake_all(&self) {
-        for agent in self.all() {
-            agent.wake();
-        }
-    }
-
-    /// Applies renames and subvolumes to the mount directory. It must precede a mount, and the start of a resource.
-    pub(crate) fn update_directories(&self, engine: &Engine) {
-        // Otherwise this node's database may be older than the directory.
-        let is_current =
-            || !engine.quorum.is_starting() && engine.quorum.cut_off().is_none() && engine.is_up();
-        let plan = || is_current().then(|| Plan::of(&engine.db.read()));
-        if let Some(why) = self.directories.update(&engine.config.mount_dir, plan) {
-            engine.event(
-                "",
-                "start-failed",
-                format!("a path of a renamed volume or a subvolume is missing: {why}"),
-            );
+        for local in self.all() {
+            local.agent.wake();
         }
     }
 
     /// Starts what is new in the database and ends what is gone. Blocks for as long as LUNs and agents need.
     pub(crate) fn reconcile(&self, engine: &Arc<Engine>) {
-        self.update_directories(engine);
+        self.directories.follow_database(engine);
         let (wanted, config, generation_floor) = {
             let db = engine.db.read();
             if !db.initialised() || !db.nodes.contains_key(&engine.me()) {
@@ -120,18 +107,18 @@ impl Volumes {
                 (wanted, Some(render(&db, engine)), Some(db.generation_floor))
             }
         };
-        let gone: Vec<(Arc<Agent>, Arc<str>)> = {
+        let gone: Vec<(Arc<LocalVolume>, Arc<str>)> = {
             let mut running = self.running.lock();
             let names: Vec<String> =
                 running.keys().filter(|name| !wanted.contains_key(*name)).cloned().collect();
             names.iter().filter_map(|name| Some((running.remove(name)?, self.mark_leaving(name)))).collect()
         };
-        for (agent, leaving) in gone {
-            agent.end();
-            agent.volume.order(Order::Remove);
+        for (local, leaving) in gone {
+            local.agent.end();
+            local.csvfs.order(Order::Remove);
             // A node that is not in the cluster any more knows nothing of the others' keys.
             if let Some(generation_max) = generation_floor {
-                removal::leave(engine, agent, leaving, generation_max);
+                removal::leave(engine, local, leaving, generation_max);
             }
         }
         if let Some(mut config) = config {
@@ -161,9 +148,9 @@ impl Volumes {
             .into_iter()
             .filter(|(name, _)| devices.contains_key(name) || arrived.contains(name) || !is_early(engine))
             .collect();
-        for agent in running.values() {
-            if let Some(device) = &agent.device {
-                devices.insert(agent.volume.name.clone(), device.clone());
+        for local in running.values() {
+            if let Some(device) = &local.device {
+                devices.insert(local.name.clone(), device.clone());
             }
         }
         for volume in &mut config.volumes {
@@ -187,10 +174,10 @@ impl Volumes {
             if self.closed.load(Ordering::Acquire) {
                 return;
             }
-            let before = running.get(name).map(|agent| agent.volume.clone());
+            let before = running.get(name).map(|local| local.csvfs.clone());
             match self.start(engine, name, devices.get(name).cloned(), before) {
-                Ok(agent) => {
-                    running.insert(name.clone(), agent);
+                Ok(local) => {
+                    running.insert(name.clone(), local);
                 }
                 Err(error) => {
                     drop(running);
@@ -207,14 +194,19 @@ impl Volumes {
         name: &str,
         device: Option<PathBuf>,
         before: Option<Arc<Supervisor>>,
-    ) -> Result<Arc<Agent>> {
+    ) -> Result<Arc<LocalVolume>> {
         let volume = match before {
             Some(volume) => volume,
             None => self.supervise(engine, name)?,
         };
-        let agent = Arc::new(Agent::new(volume, device));
-        agent.start(engine)?;
-        Ok(agent)
+        let (node, directories) = (engine.node.clone(), self.directories.clone());
+        let csvfs = Box::new(LocalCsvfs { node: node.clone(), supervisor: volume.clone(), directories });
+        let open = |path| Box::new(Device { node, path, scanner: self.scanner.clone() }) as Box<dyn Lun>;
+        let agent = Arc::new(Agent::new(name, csvfs, device.clone().map(open), engine.clock.clone()));
+        let waker = Arc::downgrade(&agent);
+        volume.on_change(Box::new(move || waker.upgrade().iter().for_each(|agent| agent.wake())));
+        agent.start(engine.agent_links())?;
+        Ok(Arc::new(LocalVolume { name: name.to_owned(), csvfs: volume, device, agent }))
     }
 
     fn supervise(&self, engine: &Arc<Engine>, name: &str) -> Result<Arc<Supervisor>> {
@@ -236,21 +228,21 @@ impl Volumes {
 
     /// Ends every csvfs, all at the same time, for good.
     pub(crate) fn stop_all(&self) {
-        let agents: Vec<Arc<Agent>> = {
+        let volumes: Vec<Arc<LocalVolume>> = {
             let running = self.running.lock();
             self.closed.store(true, Ordering::Release);
             running.values().cloned().collect()
         };
         drop(self.writing.lock());
         // Nobody is to begin anything anew.
-        for agent in &agents {
-            agent.end();
+        for local in &volumes {
+            local.agent.end();
         }
-        for agent in &agents {
-            agent.volume.order(Order::Stop);
+        for local in &volumes {
+            local.csvfs.order(Order::Stop);
         }
-        for agent in &agents {
-            agent.volume.wait_ended();
+        for local in &volumes {
+            local.csvfs.wait_ended();
         }
         self.running.lock().clear();
     }
@@ -283,7 +275,7 @@ fn must_stop(engine: &Arc<Engine>, name: &str) -> MustStop {
         if let Some(why) = engine.quorum.cut_off() {
             return Some(why);
         }
-        let path = engine.volumes.find(&name).is_some_and(|agent| agent.device.is_some());
+        let path = engine.volumes.find(&name).is_some_and(|local| local.device.is_some());
         dispossessed(&engine.db.read(), engine.me(), engine.incarnation(), &name, path)
     })
 }
@@ -338,7 +330,7 @@ fn write_config(path: &Path, config: &Config) -> Result<()> {
 impl VolumeDevices for Volumes {
     fn devices(&self) -> BTreeMap<String, PathBuf> {
         let running = self.running.lock();
-        running.iter().filter_map(|(name, agent)| Some((name.clone(), agent.device.clone()?))).collect()
+        running.iter().filter_map(|(name, local)| Some((name.clone(), local.device.clone()?))).collect()
     }
 }
 

@@ -148,4 +148,8 @@ impl LocalNode {
             tracing::error!(%error, name, "cannot start a thread; its work will not be done");
         }
     }
+
+    pub(crate) fn owns(&self, volume: &str) -> bool {
+        self.db.read().volumes.get(volume).is_some_and(|volume| volume.owner == Some(self.me()))
+    }
 }

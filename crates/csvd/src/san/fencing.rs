@@ -6,42 +6,55 @@ use csv_cluster::agent::Outcome;
 use csv_lun::reservation::{ErrorKind, Reservations};
 use std::path::Path;
 
-/// See the module.
-#[derive(Debug)]
-pub(crate) enum Fencing {
-    /// With this handle.
+pub(crate) trait Fencing: Send {
+    fn has_reservations(&self) -> bool;
+    /// Switches to the paths that the LUN has now, after the previous ones have failed.
+    fn reopen(&mut self, device: &Path);
+    /// Reserves the LUN again if the reservation has ended with its holder's key, and keeps it persistent. Returns the holder's key.
+    fn keep_reserved(&self, key: u64) -> Result<Option<u64>>;
+    /// Registers this node's key in place of its `older` ones, and reserves the LUN. Returns a note for the administrator.
+    fn register(&mut self, key: u64, older: &dyn Fn(u64) -> bool) -> Result<Option<String>>;
+    fn unregister(&self, key: u64) -> Result<()>;
+    /// `None` if that cannot be determined.
+    fn has_key(&self, key: u64) -> Option<bool>;
+    fn read_keys(&self) -> Result<Outcome>;
+    /// Removes these keys, and reports whether their nodes' writes have ended.
+    fn preempt(&self, own: u64, victims: &[u64]) -> Result<Outcome>;
+}
+
+enum LunFencing {
     Reservations(Reservations),
-    /// The LUN cannot.
     Leases,
 }
 
-impl Fencing {
-    /// Looks what the LUN can do, by the paths that it has now.
-    pub(crate) fn open(device: &Path) -> Result<Fencing> {
-        match Reservations::open(device) {
-            Ok(reservations) => Ok(Fencing::Reservations(reservations)),
-            Err(error) if error.is_unsupported() => {
-                tracing::warn!(device = %device.display(), %error, "no reservations");
-                Ok(Fencing::Leases)
-            }
-            // It may have them: to go on without would be to write without a key.
-            Err(error) => Err(error).context("cannot read the LUN's reservations"),
+/// Looks what the LUN can do, by the paths that it has now.
+pub(crate) fn open(device: &Path) -> Result<Box<dyn Fencing>> {
+    match Reservations::open(device) {
+        Ok(reservations) => Ok(Box::new(LunFencing::Reservations(reservations))),
+        Err(error) if error.is_unsupported() => {
+            tracing::warn!(device = %device.display(), %error, "no reservations");
+            Ok(Box::new(LunFencing::Leases))
         }
+        // It may have them: to go on without would be to write without a key.
+        Err(error) => Err(error).context("cannot read the LUN's reservations"),
+    }
+}
+
+impl Fencing for LunFencing {
+    fn has_reservations(&self) -> bool {
+        matches!(self, Self::Reservations(_))
     }
 
-    /// Goes on by the paths that the LUN has now, where the former ones have failed.
-    pub(crate) fn open_anew(&mut self, device: &Path) {
-        let Fencing::Reservations(reservations) = self else { return };
+    fn reopen(&mut self, device: &Path) {
+        let Self::Reservations(reservations) = self else { return };
         match Reservations::open(device) {
             Ok(anew) => *reservations = anew,
             Err(error) => tracing::debug!(device = %device.display(), %error, "the former paths are kept"),
         }
     }
 
-    /// Reserves the LUN again if the reservation has ended with its holder's key, and keeps it persistent: a node of
-    /// an earlier release turns that off when it unregisters. Returns the holder's key.
-    pub(crate) fn keep_reserved(&self, key: u64) -> Result<Option<u64>> {
-        let Fencing::Reservations(reservations) = self else { return Ok(None) };
+    fn keep_reserved(&self, key: u64) -> Result<Option<u64>> {
+        let Self::Reservations(reservations) = self else { return Ok(None) };
         let holder = reservations.ensure_reserved(key).context("the LUN cannot be reserved")?;
         let device = reservations.path().display();
         match reservations.restore_persistence(key) {
@@ -54,14 +67,12 @@ impl Fencing {
         Ok(Some(holder.key))
     }
 
-    /// Registers this node's key, and sees to it that nodes without one cannot write. `older`: is it an earlier one of this
-    /// node?
-    pub(crate) fn register(&mut self, key: u64, older: impl Fn(u64) -> bool) -> Result<Option<String>> {
-        let Fencing::Reservations(reservations) = self else { return Ok(None) };
+    fn register(&mut self, key: u64, older: &dyn Fn(u64) -> bool) -> Result<Option<String>> {
+        let Self::Reservations(reservations) = self else { return Ok(None) };
         unregister_older(reservations, older)?;
         let registered = match reservations.ensure_registered(key) {
             Err(error) if error.is_unsupported() => {
-                *self = Fencing::Leases;
+                *self = Self::Leases;
                 return Ok(Some(format!(
                     "the LUN does not support reservations; nodes are fenced by timeout: {error}"
                 )));
@@ -73,35 +84,24 @@ impl Fencing {
         Ok((!registered.aptpl).then(|| note.to_owned()))
     }
 
-    /// Takes this node's key back, if it is there.
-    pub(crate) fn unregister(&self, key: u64) -> Result<()> {
+    fn unregister(&self, key: u64) -> Result<()> {
         match self {
-            Fencing::Reservations(reservations) if self.has_key(key) != Some(false) => {
+            Self::Reservations(reservations) if self.has_key(key) != Some(false) => {
                 reservations.unregister(key).context("the node's key stays on the LUN")
             }
-            Fencing::Reservations(_) | Fencing::Leases => Ok(()),
+            Self::Reservations(_) | Self::Leases => Ok(()),
         }
     }
 
-    /// Is this key registered? `None` when that cannot be seen.
-    pub(crate) fn has_key(&self, key: u64) -> Option<bool> {
+    fn has_key(&self, key: u64) -> Option<bool> {
         match self {
-            Fencing::Reservations(reservations) => reservations.verify(key).ok(),
-            Fencing::Leases => None,
+            Self::Reservations(reservations) => reservations.verify(key).ok(),
+            Self::Leases => None,
         }
     }
 
-    /// Is it registered?
-    pub(crate) fn look_for(&self, key: u64) -> Outcome {
-        match self {
-            Fencing::Reservations(_) => Outcome::Key(self.has_key(key) == Some(true)),
-            Fencing::Leases => Outcome::NoReservations,
-        }
-    }
-
-    /// All keys; none where they cannot be read.
-    pub(crate) fn read_keys(&self) -> Result<Outcome> {
-        let Fencing::Reservations(reservations) = self else { return Ok(Outcome::NoReservations) };
+    fn read_keys(&self) -> Result<Outcome> {
+        let Self::Reservations(reservations) = self else { return Ok(Outcome::NoReservations) };
         match reservations.read_keys() {
             Ok(keys) => Ok(Outcome::Keys(keys.keys)),
             Err(error) if error.is_unsupported() => Ok(Outcome::Keys(Vec::new())),
@@ -109,9 +109,8 @@ impl Fencing {
         }
     }
 
-    /// Takes these keys off the LUN, and says whether all is over that their nodes had under way.
-    pub(crate) fn preempt(&self, own: u64, victims: &[u64]) -> Result<Outcome> {
-        let Fencing::Reservations(reservations) = self else { return Ok(Outcome::NoReservations) };
+    fn preempt(&self, own: u64, victims: &[u64]) -> Result<Outcome> {
+        let Self::Reservations(reservations) = self else { return Ok(Outcome::NoReservations) };
         let report = match reservations.fence_during_io(own, victims) {
             Err(error) if error.kind() == ErrorKind::Fatal => return Ok(Outcome::Out(error.to_string())),
             other => other.context("fencing")?,

@@ -154,8 +154,7 @@ impl Watch {
         now: Instant,
         reached: &mut BTreeMap<String, bool>,
     ) {
-        let owns = node.db.read().volumes.get(&path.volume).is_some_and(|v| v.owner == Some(node.me()));
-        let silent = if owns { SILENT_OWNER } else { SILENT };
+        let silent = if node.owns(&path.volume) { SILENT_OWNER } else { SILENT };
         let Some(portal) = portal(path.session) else { return };
         let dead = dead_connections(portal, silent);
         let ask = || super::others_reach(node, &self.peers, &path.volume);

@@ -8,7 +8,7 @@
 //! Whatever fails before the old csvfs ends leaves that as it was.
 
 use super::{STATE_LIMIT, Server};
-use crate::volumes::agent::Agent;
+use crate::volumes::LocalVolume;
 use anyhow::{Context, ensure};
 use csv_cluster::db::{Command, Volume, VolumeState};
 use csv_types::admin::{Answer, Request, RoleKind, RoleStatus};
@@ -33,39 +33,35 @@ fn wait(trouble: &str, is_over: impl Fn() -> bool) -> anyhow::Result<()> {
 impl Server {
     /// Returns when the new csvfs answers.
     pub(super) fn renew(&self, name: &str, request: &Request) -> anyhow::Result<Answer> {
-        let agent = self.find(name)?;
+        let local = self.find(name)?;
         let node = &self.daemon.config.node;
         ensure!(
             self.daemon.engine()?.is_up(),
             "{node} is not up in the cluster, so a new csvfs cannot start there: see csvctl node list"
         );
-        agent.volume.start_successor().with_context(|| {
+        local.csvfs.start_successor().with_context(|| {
             format!(
                 "csvfs of {name} was not restarted because the version installed on {node} cannot take over \
                  from it; drain the node, then run `csvctl node stop` and `systemctl start csvd`"
             )
         })?;
-        let before = agent.volume.pid();
-        if let Err(error) = self.end_present(&agent, request) {
-            agent.volume.dismiss_successor();
-            agent.wake();
+        let before = local.csvfs.pid();
+        if let Err(error) = self.end_present(&local, request) {
+            local.csvfs.dismiss_successor();
+            local.agent.wake();
             return Err(error);
         }
         let state = Request::State { volume: Some(name.to_owned()) };
         wait(&format!("the new csvfs of {name} on {node} is not responding"), || {
-            agent.volume.pid() != before && agent.volume.ask(&state, STATE_LIMIT).is_ok()
+            local.csvfs.pid() != before && local.csvfs.ask(&state, STATE_LIMIT).is_ok()
         })?;
         Ok(Answer::Ok)
     }
 
-    fn end_present(&self, agent: &Agent, request: &Request) -> anyhow::Result<()> {
-        let (name, node) = (&agent.volume.name, &self.daemon.config.node);
-        wait(&format!("csvd on {node} could not start a new csvfs of {name}"), || agent.is_settled())?;
-        let role = Request::RoleStatus { volume: name.clone() };
-        let status = || match agent.volume.look(&role) {
-            Ok(Answer::Role { status }) => Some(status),
-            Ok(_) | Err(_) => None,
-        };
+    fn end_present(&self, local: &LocalVolume, request: &Request) -> anyhow::Result<()> {
+        let (name, node) = (&local.name, &self.daemon.config.node);
+        wait(&format!("csvd on {node} could not start a new csvfs of {name}"), || local.agent.is_settled())?;
+        let status = || local.csvfs.role_status();
         let owns = |status: &RoleStatus| matches!(status.role, RoleKind::Owner { .. });
         // One that cannot hand it over says so itself.
         if status().is_some_and(|status| owns(&status) && status.outlives)

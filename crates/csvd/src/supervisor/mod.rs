@@ -22,7 +22,7 @@ pub(crate) mod unresponsive;
 
 use crate::node::events::Events;
 use csv_api_client::client::{self, Client, ClientError};
-use csv_types::admin::{Answer, Request};
+use csv_types::admin::{Answer, Request, RoleStatus};
 use csv_types::mount_point::MountPoint;
 use fuse_connection::{Connection, Given};
 use pending_writes::PendingWrites;
@@ -238,6 +238,15 @@ impl Supervisor {
             *lock(&self.answered) = pid.map(|pid| (pid, Instant::now()));
         }
         answer
+    }
+
+    /// `None` if csvfs does not respond.
+    pub(crate) fn role_status(&self) -> Option<RoleStatus> {
+        let Ok(Answer::Role { status }) = self.look(&Request::RoleStatus { volume: self.name.clone() })
+        else {
+            return None;
+        };
+        Some(status)
     }
 
     /// csvfs says that it has events, so the next collection fetches them.

@@ -10,7 +10,8 @@
 //!
 //! A copy may be younger than the report. So the disk is watched after that until it goes on, as only the LUN does.
 
-use crate::engine::Engine;
+use crate::node::LocalNode;
+use crate::node::reports::Reports;
 use csv_cluster::db::volume::health::{noted_sign, sign_key};
 use csv_cluster::db::{ClusterDb, Command, NodeState, Volume};
 use csv_lun::{Lun, LunOptions};
@@ -59,74 +60,66 @@ impl Notes {
 }
 
 /// The note never decreases: a lower one would let an older copy pass for the LUN.
-fn sign_note(db: &ClusterDb, volume: &str, sign: LifeSign) -> Option<Command> {
+pub(super) fn sign_note(db: &ClusterDb, volume: &str, sign: LifeSign) -> Option<Command> {
     let is_higher = noted_sign(db, volume).is_none_or(|noted| noted < sign);
     is_higher.then(|| db.replace_property(&sign_key(volume), Some(sign.to_string())))
 }
 
-impl Engine {
-    /// The owner's name, while it has told this csvd nothing yet. It is in contact with the majority, and so it will.
-    pub(crate) fn untold(&self, volume: &str) -> Option<String> {
-        let (owner, name) = {
-            let db = self.db.read();
-            let owner = db.volumes.get(volume)?.owner.filter(|owner| *owner != self.me())?;
-            let node = db.nodes.get(&owner).filter(|node| node.state == NodeState::Up)?;
-            (owner, node.name.clone())
-        };
-        (!self.reports.has(owner)).then_some(name)
-    }
+/// The owner's name, while it has told this csvd nothing yet. It is in contact with the majority, and so it will.
+pub(crate) fn untold(local: &LocalNode, reports: &Reports, volume: &str) -> Option<String> {
+    let (owner, name) = {
+        let db = local.db.read();
+        let owner = db.volumes.get(volume)?.owner.filter(|owner| *owner != local.me())?;
+        let node = db.nodes.get(&owner).filter(|node| node.state == NodeState::Up)?;
+        (owner, node.name.clone())
+    };
+    (!reports.has(owner)).then_some(name)
+}
 
-    /// The command that notes how far the volume has come; `None` when more is noted already.
-    pub(crate) fn note_sign(&self, volume: &str, sign: LifeSign) -> Option<Command> {
-        sign_note(&self.db.read(), volume, sign)
-    }
+/// How far the owners of the volume have certainly come. `None`: nothing is known, as in a cluster of early releases.
+pub(super) fn known_sign(local: &LocalNode, reports: &Reports, volume: &Volume) -> Option<LifeSign> {
+    let noted = noted_sign(&local.db.read(), &volume.name);
+    let owner = volume.owner.filter(|owner| *owner != local.me());
+    let told = owner.and_then(|owner| reports.volume(owner, &volume.name)?.life_sign);
+    noted.max(told.filter(|sign| sign.epoch == volume.epoch))
+}
 
-    /// How far the owners of the volume have certainly come. `None`: nothing is known, as in a cluster of early releases.
-    fn known_sign(&self, volume: &Volume) -> Option<LifeSign> {
-        let noted = noted_sign(&self.db.read(), &volume.name);
-        let owner = volume.owner.filter(|owner| *owner != self.me());
-        let told = owner.and_then(|owner| self.reports.volume(owner, &volume.name)?.life_sign);
-        noted.max(told.filter(|sign| sign.epoch == volume.epoch))
-    }
+/// Does nothing speak against this disk being the volume's LUN?
+pub(crate) fn is_lun(local: &LocalNode, reports: &Reports, volume: &str, device: &Path) -> bool {
+    let volume = local.db.read().volumes.get(volume).cloned();
+    volume.is_some_and(|volume| wrong_disk(&volume, device, known_sign(local, reports, &volume)).is_none())
+}
 
-    /// Does nothing speak against this disk being the volume's LUN?
-    pub(crate) fn is_lun(&self, volume: &str, device: &Path) -> bool {
-        let volume = self.db.read().volumes.get(volume).cloned();
-        volume.is_some_and(|volume| self.wrong_disk(&volume, device).is_none())
-    }
-
-    /// What this disk is, if it is not the volume's LUN; `None` when nothing speaks against it. May take as long as the disk
-    /// does.
-    pub(crate) fn wrong_disk(&self, volume: &Volume, device: &Path) -> Option<WrongDisk> {
-        let known = self.known_sign(volume);
-        let lun = Lun::open(device, LunOptions { read_only: true, ..LunOptions::default() }).ok()?;
-        // A storage may show nothing to a node that is not registered.
-        csv_lun::label::label_area_at(lun.capacity_bytes())?;
-        // What cannot be read is for csvfs to complain about.
-        let (disk, name) = (device.display(), &volume.name);
-        let Some((label, sign)) = csv_lun::label::read_sign(&lun).ok()? else {
-            let what = format!("{disk} has no volume label");
-            let to_do = format!(
-                "if the LUN of {name} has grown, this node has not detected the new size yet and will rescan \
+/// What this disk is, if it is not the volume's LUN; `None` when nothing speaks against it. May take as long as the disk
+/// does.
+pub(crate) fn wrong_disk(volume: &Volume, device: &Path, known: Option<LifeSign>) -> Option<WrongDisk> {
+    let lun = Lun::open(device, LunOptions { read_only: true, ..LunOptions::default() }).ok()?;
+    // A storage may show nothing to a node that is not registered.
+    csv_lun::label::label_area_at(lun.capacity_bytes())?;
+    // What cannot be read is for csvfs to complain about.
+    let (disk, name) = (device.display(), &volume.name);
+    let Some((label, sign)) = csv_lun::label::read_sign(&lun).ok()? else {
+        let what = format!("{disk} has no volume label");
+        let to_do = format!(
+            "if the LUN of {name} has grown, this node has not detected the new size yet and will rescan \
                  automatically; if the label was lost, run `csvctl volume offline {name}` and `csvctl volume \
                  repair {name}`; otherwise correct [local.luns] on this node"
-            );
-            return Some(WrongDisk { what, to_do, stands_at: None });
-        };
-        if label.volume_id != volume.id {
-            let what = format!("{disk} is another volume (\"{}\", {})", label.name, label.volume_id);
-            let to_do = "correct [local.luns] on this node".to_owned();
-            return Some(WrongDisk { what, to_do, stands_at: None });
-        }
-        let known = known.filter(|known| sign < *known)?;
-        let to_do = format!(
-            "it has the label of {name} but is at {sign}, whereas the volume was previously at {known}. Remove \
+        );
+        return Some(WrongDisk { what, to_do, stands_at: None });
+    };
+    if label.volume_id != volume.id {
+        let what = format!("{disk} is another volume (\"{}\", {})", label.name, label.volume_id);
+        let to_do = "correct [local.luns] on this node".to_owned();
+        return Some(WrongDisk { what, to_do, stands_at: None });
+    }
+    let known = known.filter(|known| sign < *known)?;
+    let to_do = format!(
+        "it has the label of {name} but is at {sign}, whereas the volume was previously at {known}. Remove \
              it from this node or correct [local.luns]; to use it as a separate volume, run `csvctl volume \
              create --keep-data`"
-        );
-        let what = format!("{disk} is a copy of the LUN (snapshot or clone)");
-        Some(WrongDisk { what, to_do, stands_at: Some(sign) })
-    }
+    );
+    let what = format!("{disk} is a copy of the LUN (snapshot or clone)");
+    Some(WrongDisk { what, to_do, stands_at: Some(sign) })
 }
 
 #[cfg(test)]

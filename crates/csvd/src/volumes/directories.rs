@@ -1,6 +1,7 @@
 //! Makes the mount directory match the database; [`csv_types::mount_point`] has its layout. Every step leaves all wanted paths
 //! working, and the next pass continues after a crash.
 
+use crate::node::LocalNode;
 use crate::supervisor::mount_point::{is_mounted, set_immutable};
 use anyhow::{Context, Result, anyhow};
 use csv_cluster::db::ClusterDb;
@@ -200,6 +201,17 @@ impl Directories {
         let error = outcome.err().map(|error| format!("{error:#}"));
         let previous = std::mem::replace(&mut progress.error, error.clone());
         error.filter(|error| Some(error) != previous.as_ref())
+    }
+
+    /// Applies renames and subvolumes to the mount directory. It must precede a mount, and the start of a resource.
+    pub(crate) fn follow_database(&self, node: &LocalNode) {
+        // Otherwise this node's database may be older than the directory.
+        let is_current = || !node.quorum.is_starting() && node.quorum.cut_off().is_none() && node.is_up();
+        let plan = || is_current().then(|| Plan::of(&node.db.read()));
+        if let Some(why) = self.update(&node.config.mount_dir, plan) {
+            let text = format!("a path of a renamed volume or a subvolume is missing: {why}");
+            node.event("", "start-failed", text);
+        }
     }
 }
 

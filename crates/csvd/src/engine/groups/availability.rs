@@ -41,12 +41,8 @@ impl Availability {
     /// Brings everything up to date. Never blocks.
     pub(super) fn refresh(&mut self, engine: &Arc<Engine>) {
         let reports = engine.reports.all(engine.incarnation());
-        let pids: BTreeMap<String, Option<i32>> = engine
-            .volumes
-            .all()
-            .iter()
-            .map(|agent| (agent.volume.name.clone(), agent.volume.pid()))
-            .collect();
+        let pids: BTreeMap<String, Option<i32>> =
+            engine.volumes.all().iter().map(|local| (local.name.clone(), local.csvfs.pid())).collect();
         let db = engine.db.read();
         self.0.retain(|name, _| db.volumes.contains_key(name));
         for (name, volume) in &db.volumes {

@@ -176,7 +176,7 @@ impl Lookup {
     ) -> Lookup {
         let (engine, resource, (tell, reached)) = (engine.clone(), resource.clone(), channel());
         let started = std::thread::Builder::new().name("volume-lookup".into()).spawn(move || {
-            engine.volumes.update_directories(&engine);
+            engine.volumes.directories.follow_database(&engine);
             let report = |volume: &str| drop(tell.send(Used::Volume(volume.to_owned())));
             let locator = Locator::new(&engine.config.mount_dir, &volumes, &report);
             locator.visit(&resource.kind, &resource.properties, &resource.checkpoints);

@@ -1,6 +1,7 @@
 //! Runs the [deferred fence test](csv_node_tools::fence_test::deferred) of a volume, and keeps a node that fails it off the LUN.
 
-use crate::engine::Engine;
+use crate::node::LocalNode;
+use crate::node::proposer::Proposer;
 use anyhow::{Result, bail};
 use csv_cluster::db::{Command, parse_own_key, reservation_key};
 use csv_lun::array::Array;
@@ -12,11 +13,17 @@ use std::time::Duration;
 const LIMIT: Duration = Duration::from_secs(5);
 
 /// Fails if the array lets this node write without a key. A test that shows nothing is repeated at the next registration of any node.
-pub(super) fn before_registration(engine: &Engine, name: &str, device: &Path, generation: u32) -> Result<()> {
+pub(super) fn before_registration(
+    local: &LocalNode,
+    proposer: &Proposer,
+    name: &str,
+    device: &Path,
+    generation: u32,
+) -> Result<()> {
     let (cluster, me, pending) = {
-        let db = engine.db.read();
+        let db = local.db.read();
         let volume = db.volumes.get(name).map(|volume| volume.id);
-        (db.id, engine.me(), volume.filter(|id| db.properties.contains_key(&deferred::pending_key(id))))
+        (db.id, local.me(), volume.filter(|id| db.properties.contains_key(&deferred::pending_key(id))))
     };
     let Some(volume) = pending else { return Ok(()) };
     let key = reservation_key(cluster, me, generation);
@@ -35,9 +42,9 @@ pub(super) fn before_registration(engine: &Engine, name: &str, device: &Path, ge
             let text = format!(
                 "fence test passed: the array rejected this node's unregistered writes on {paths} path(s)"
             );
-            engine.event(name, "reservation", text);
+            local.event(name, "reservation", text);
             let passed = Command::Property { key: deferred::pending_key(volume), value: None };
-            let _repeated_later = engine.proposer.propose_blocking(passed, LIMIT);
+            let _repeated_later = proposer.propose_blocking(passed, LIMIT);
         }
         Ok(Verdict::Open) => {}
         Err(error) => tracing::warn!(volume = name, "the fence test stays pending: {error:#}"),

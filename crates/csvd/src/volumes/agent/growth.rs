@@ -5,10 +5,11 @@
 //! The question stays in the database, so that a node that was away looks when it comes back.
 
 use super::Agent;
-use crate::engine::Engine;
+use crate::node::LocalNode;
+use crate::node::proposer::Proposer;
 use crate::san::{multipath, scanner};
 use anyhow::{Context, Result};
-use csv_cluster::db::{Command, Growth, grow_key, rescan_key, seen_key};
+use csv_cluster::db::{ClusterDb, Command, Growth, grow_key, rescan_key, seen_key};
 use csv_lun::{Lun, LunOptions};
 use csv_types::admin::{RoleKind, RoleStatus};
 use parking_lot::Mutex;
@@ -57,19 +58,19 @@ impl Looks {
 }
 
 /// Looks how large the LUN is if that was asked since the last time, in a thread of its own: a path that has failed may take long.
-pub(super) fn look(engine: &Arc<Engine>, agent: &Arc<Agent>) {
-    let question = engine.db.read().properties.get(&rescan_key(&agent.volume.name)).cloned();
-    let Some(question) = question.filter(|question| agent.looks.begin(question, Instant::now())) else {
+pub(super) fn look(node: &LocalNode, proposer: &Proposer, agent: &Arc<Agent>) {
+    let question = node.db.read().properties.get(&rescan_key(&agent.name)).cloned();
+    let Some(question) = question.filter(|question| agent.looks.begin(question, node.clock.now())) else {
         return;
     };
-    let (engine, agent_there) = (engine.clone(), agent.clone());
+    let (node, proposer, agent_there) = (node.clone(), proposer.clone(), agent.clone());
     let answer = move || {
         let agent = agent_there;
         let answered = match size(&agent) {
-            Ok(size) => tell(&engine, &agent.volume.name, &question, &size).then_some(question),
+            Ok(size) => tell(&node, &proposer, &agent.name, &question, &size).then_some(question),
             Err(error) => {
                 let text = format!("cannot read the size of the LUN; will retry: {error:#}");
-                engine.event(&agent.volume.name, "lun-size", text);
+                node.event(&agent.name, "lun-size", text);
                 None
             }
         };
@@ -83,26 +84,24 @@ pub(super) fn look(engine: &Arc<Engine>, agent: &Arc<Agent>) {
 
 /// What [`seen_key`] says behind the question.
 fn size(agent: &Agent) -> Result<String> {
-    let (bytes, room) = agent.device.as_deref().map_or(Ok((0, 0)), rescan)?;
+    let (bytes, room) = agent.lun.as_ref().map_or(Ok((0, 0)), |lun| rescan(lun.path()))?;
     Ok(format!("{bytes} {room}"))
 }
 
 /// Is it told, or need not be? Who comes back later only had to look.
-fn tell(engine: &Engine, volume: &str, question: &str, size: &str) -> bool {
+fn tell(node: &LocalNode, proposer: &Proposer, volume: &str, question: &str, size: &str) -> bool {
     let command = {
-        let db = engine.db.read();
+        let db = node.db.read();
         let question_key = rescan_key(volume);
         let is_current = db.properties.get(&question_key).is_some_and(|current| current == question);
         if db.growth(volume) != Some(Growth::Asked) || !is_current {
             return true;
         }
-        let answer = Command::Property {
-            key: seen_key(volume, engine.me()),
-            value: Some(format!("{question} {size}")),
-        };
+        let answer =
+            Command::Property { key: seen_key(volume, node.me()), value: Some(format!("{question} {size}")) };
         db.unless_changed(&[&grow_key(volume), &question_key], answer)
     };
-    let told = engine.proposer.propose_blocking(command, PROPOSE_LIMIT);
+    let told = proposer.propose_blocking(command, PROPOSE_LIMIT);
     if let Err(error) = &told {
         tracing::warn!(%error, volume, "will report the LUN size to the cluster again");
     }
@@ -110,8 +109,7 @@ fn tell(engine: &Engine, volume: &str, question: &str, size: &str) -> bool {
 }
 
 /// The owner's csvfs says what came of the order to grow: so does the cluster then.
-pub(super) fn told(engine: &Engine, volume: &str, status: &RoleStatus) -> Option<Command> {
-    let db = engine.db.read();
+pub(super) fn told(db: &ClusterDb, volume: &str, status: &RoleStatus) -> Option<Command> {
     let growth = db.growth(volume)?;
     let (Growth::Wanted { after, .. }, RoleKind::Owner { epoch }) = (growth, status.role) else {
         return None;

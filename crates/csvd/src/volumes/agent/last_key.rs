@@ -1,10 +1,15 @@
 //! Which key this node registered last on a volume's LUN, noted in `<run_dir>` for the csvd that comes next.
 
+use crate::node::LocalNode;
 use anyhow::{Context, Result};
 use csv_cluster::db::reservation_key;
 use csv_types::NodeId;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use uuid::Uuid;
+
+pub(super) fn path(node: &LocalNode, volume: &str) -> PathBuf {
+    node.config.run_dir.join(format!("{volume}.registered"))
+}
 
 /// Incarnation and generation. Nothing when the node had another number then, or was in another cluster: those generations say
 /// nothing about the present ones.
