@@ -3,12 +3,13 @@
 use crate::consensus::forced_start;
 use crate::engine::groups::end_hosts_of_a_former_life;
 use crate::engine::witness::node::{self, WitnessNode};
-use crate::engine::{Engine, Reservation, backup, lifecycle, stop};
+use crate::engine::{Engine, backup, lifecycle, stop};
 use crate::network::trust::WITNESS_NODE;
 use crate::node::clock::unix_ms;
 use crate::node::events::Events;
 use crate::node::identity::{self, Identity};
 use crate::supervisor::process::end_leftovers;
+use crate::volumes::keys::Reservation;
 use anyhow::{Context, Result, bail};
 use csv_types::config::LocalConfig;
 use std::path::Path;
@@ -228,7 +229,7 @@ impl Daemon {
         self.runtime.block_on(engine.groups.stop_all(OFFLINE_LIMIT));
         engine.volumes.stop_all();
         // Nobody is left who would take them off, and another cluster could not write the LUNs.
-        let back = engine.give_keys_back(&[], Reservation::Ends);
+        let back = engine.volumes.return_keys(&[], Reservation::Ends);
         tracing::info!(volumes = back.len(), "the cluster's keys were removed from its LUNs");
         self.end(&engine);
         self.forget_cluster(None)

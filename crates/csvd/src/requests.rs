@@ -4,7 +4,7 @@ use crate::canonical;
 use crate::daemon::Daemon;
 use crate::engine::groups::{outside, properties};
 use crate::engine::witness::{node, setup};
-use crate::engine::{Engine, backup, check, open_files, removal};
+use crate::engine::{Engine, backup, check, open_files};
 use crate::node::proposer::Failed;
 use crate::node::rpc::AskNode;
 use crate::san::scanner::{LunScanner, NOT_SHARED};
@@ -93,7 +93,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::ForceStart(ask) => reply(ask, |ask| daemon.force_start(&ask.name)),
         Is::AddVolume(ask) => reply(ask, |ask| add_volume(daemon, &ask.name, &ask.preferred, ask.lun)),
         Is::RemoveVolume(ask) => {
-            reply(ask, |ask| daemon.block_on(removal::remove_volume(&engine()?, &ask.name)))
+            reply(ask, |ask| daemon.block_on(engine()?.removal.remove_volume(&ask.name)))
         }
         Is::Backup(ask) => reply(ask, |_| backup::text(&*engine()?)),
         Is::RecordRepair(ask) => reply(ask, |ask| record_repair(daemon, ask.key, ask.value)),

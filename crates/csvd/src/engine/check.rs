@@ -89,7 +89,7 @@ pub(crate) async fn answer_node(engine: &Arc<Engine>, request_json: &[u8]) -> Re
             json(serde_json::to_vec(&super::open_files::local(engine, volume, limit).await))
         }
         NodeRequest::ReadsLun { volume } => {
-            json(serde_json::to_vec(&engine.volumes.reads_lun(&engine.db, &volume).await))
+            json(serde_json::to_vec(&engine.volumes.reads_lun(&volume).await))
         }
         NodeRequest::HasReleased { volume } => json(serde_json::to_vec(&!engine.volumes.uses(&volume))),
         NodeRequest::Addresses => json(serde_json::to_vec(&engine.book.with_hints())),

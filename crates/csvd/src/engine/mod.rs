@@ -14,23 +14,18 @@
 //! the other nodes take over.
 
 mod absent;
-mod arrivals;
 pub(crate) mod backup;
 pub(crate) mod check;
 pub(crate) mod groups;
 pub(crate) mod handler;
 mod history;
-mod hung_paths;
 pub(crate) mod lifecycle;
 pub(crate) mod local;
 pub(crate) mod manager;
 pub(crate) mod open_files;
-pub(crate) mod removal;
 pub(crate) mod stop;
 mod system_disk;
-mod trim;
 mod version;
-pub(crate) mod volumes;
 pub(crate) mod witness;
 
 use crate::consensus::Consensus;
@@ -51,8 +46,12 @@ use crate::node::incarnation::Incarnation;
 use crate::node::proposer::Proposer;
 use crate::node::reports::Reports;
 use crate::node::{Callback, LocalNode, NodeControl};
+use crate::san::scanner::LunScanner;
 use crate::san::{iscsi, multipath};
 use crate::volumes::agent::AgentLinks;
+use crate::volumes::reconcile::Reconciler;
+use crate::volumes::removal::Removal;
+use crate::volumes::{Volumes, hung_paths, trim};
 use anyhow::Result;
 use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};
 use csv_net::{Peers, PeersOptions, Secrets, ServerOptions};
@@ -63,7 +62,6 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use volumes::Volumes;
 use witness::driver::DiskWitness;
 
 /// For the vote of a node that stops to be taken.
@@ -72,6 +70,7 @@ const VOTE_LIMIT: Duration = Duration::from_secs(5);
 /// See the module.
 pub(crate) struct Engine {
     pub(crate) node: LocalNode,
+    pub(crate) removal: Removal,
     pub(crate) book: Arc<AddressBook>,
     pub(crate) forwarder: Arc<EventForwarder>,
     pub(crate) proposer: Proposer,
@@ -79,6 +78,7 @@ pub(crate) struct Engine {
     pub(crate) reports: Arc<Reports>,
     pub(crate) control: NodeControl,
     pub(crate) volumes: Arc<Volumes>,
+    scanner: Arc<LunScanner>,
     pub(crate) groups: Groups,
     pub(crate) consensus: Arc<Consensus>,
     pub(crate) detector: Arc<FailureDetector>,
@@ -137,12 +137,22 @@ impl Engine {
         let (detector, reports) =
             (Arc::new(FailureDetector::new(node.me())), Arc::new(Reports::new(node.me())));
         let proposer = Proposer::new(node.clone(), consensus.clone());
+        let scanner = Arc::<LunScanner>::default();
+        let volumes = Arc::new(Volumes::new(node.clone(), scanner.clone()));
         let engine = Arc::new(Engine {
+            removal: Removal {
+                node: node.clone(),
+                proposer: proposer.clone(),
+                peers: peers.clone(),
+                reports: reports.clone(),
+                volumes: volumes.clone(),
+            },
             book: Arc::new(AddressBook::new(node.clone(), peers.clone(), detector.clone())),
             forwarder: Arc::new(EventForwarder::new(node.clone(), proposer.clone())),
             proposer: proposer.clone(),
             reports: reports.clone(),
-            volumes: Arc::new(Volumes::new(&config)),
+            volumes,
+            scanner,
             groups: Groups::new(),
             consensus: consensus.clone(),
             peers: peers.clone(),
@@ -173,9 +183,9 @@ impl Engine {
         self.listener.start(options).await?;
         self.book.set_peers();
         tokio::spawn(self.clone().follow_database());
-        tokio::spawn(self.clone().follow_volumes());
+        tokio::spawn(Reconciler::run(self.volumes.clone(), self.agent_links()));
         multipath::watch(self, self.volumes.clone());
-        iscsi::watch(self, self.volumes.clone(), self.volumes.scanner.clone(), self.peers.clone());
+        iscsi::watch(self, self.volumes.clone(), self.scanner.clone(), self.peers.clone());
         let own = AddressWatch::new(
             self.node.clone(),
             self.consensus.clone(),
@@ -192,10 +202,10 @@ impl Engine {
             self.routes.clone(),
             wake_agents.clone(),
         );
-        hung_paths::watch(self);
+        hung_paths::watch(self, self.proposer.clone(), self.peers.clone(), self.volumes.clone());
         history::watch(self);
         tokio::spawn(system_disk::announce_failure(self.clone()));
-        self.repeat("trim", trim::look);
+        trim::watch(self, self.proposer.clone(), self.volumes.clone());
         tokio::spawn(manager::manage(self.clone()));
         tokio::spawn(self.clone().watch_self());
         tokio::spawn(self.clone().tell_version());
@@ -262,27 +272,6 @@ impl Engine {
         }
     }
 
-    /// Volumes come and go. That may take long (a LUN that does not answer, an agent at a step), so it is done where nobody
-    /// waits for it.
-    async fn follow_volumes(self: Arc<Self>) {
-        let mut changes = self.db.changes();
-        loop {
-            let engine = self.clone();
-            let done = tokio::task::spawn_blocking(move || engine.volumes.reconcile(&engine)).await;
-            if done.is_err() {
-                tracing::error!("internal error in csvd (see above); will retry at the next change");
-            }
-            if self.is_stopping() {
-                return;
-            }
-            match tokio::time::timeout(arrivals::LOOK_EVERY, changes.changed()).await {
-                // A LUN tells nobody that it has come.
-                Err(_) | Ok(Ok(())) => {}
-                Ok(Err(_)) => return,
-            }
-        }
-    }
-
     /// Begins a new life if this node was given up. Every csvfs is asked for that, and may not answer: the loop that
     /// looks for contact does not wait for it.
     fn renew_incarnation_aside(self: &Arc<Self>) {
@@ -310,36 +299,6 @@ impl Engine {
         !db.volumes_of(self.me()).is_empty() || !db.groups_of(self.me()).is_empty()
     }
 
-    /// When csvfs has ended: takes this node's keys off the LUNs. Of which volumes, and which generations. A key stays where
-    /// the file system is still mounted: what is written there must not fail. It stays on the volumes `to_fence` too, so that
-    /// another node has this one's writes aborted (decision 018).
-    pub(crate) fn give_keys_back(&self, to_fence: &[String], reservation: Reservation) -> Vec<(String, u32)> {
-        let mut back = Vec::new();
-        for (name, generation, key) in
-            self.memberships().into_iter().filter(|(name, ..)| !to_fence.contains(name))
-        {
-            let wanted = [(name.clone(), self.volume_id(&name))];
-            let found = self.volumes.scanner.find(&self.config, &wanted);
-            let Some(device) = found.get(&name) else { continue };
-            match unregister(device, key, reservation) {
-                Ok(true) => back.push((name, generation)),
-                Ok(false) => {
-                    let text =
-                        "this node's key holds the LUN's reservation; the volume's owner will remove it";
-                    self.event(&name, "reservation", text.to_owned());
-                }
-                Err(error) => {
-                    tracing::warn!(volume = name, "cannot remove the key, which stays on the LUN: {error:#}")
-                }
-            }
-        }
-        back
-    }
-
-    fn volume_id(&self, name: &str) -> csv_types::VolumeId {
-        self.db.read().volumes.get(name).map_or(csv_types::VolumeId(uuid::Uuid::nil()), |volume| volume.id)
-    }
-
     /// Waits until the others have a majority without this node and the witness that runs on it. Not for ever.
     async fn is_expendable(&self, limit: Duration) -> bool {
         let witness = self.consensus.witness.get().is_some();
@@ -359,32 +318,6 @@ impl Engine {
         self.consensus.raft().shutdown().await;
         self.listener.stop().await;
     }
-}
-
-/// What becomes of a LUN's reservation when the node that holds it gives its keys back.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reservation {
-    /// It would end with the key, and nodes that were fenced could write again. So that key stays until the owner preempts it, and
-    /// has the reservation by the same command (decision 011).
-    Stays,
-    /// There is no cluster any more.
-    Ends,
-}
-
-/// False when the key stays for its reservation.
-fn unregister(device: &std::path::Path, key: u64, reservation: Reservation) -> Result<bool> {
-    if let Some(user) = csv_lun::is_mounted(device)? {
-        anyhow::bail!("{} is still in use: {user}", device.display());
-    }
-    multipath::forget_key(device);
-    let lun = csv_lun::reservation::Reservations::open(device)?;
-    if reservation == Reservation::Stays
-        && lun.read_reservation()?.is_some_and(|holder| holder.is_held_by(key))
-    {
-        return Ok(false);
-    }
-    lun.unregister(key)?;
-    Ok(true)
 }
 
 /// Has that node no vote, and have the others a majority without it and the witness that runs there?

@@ -1,7 +1,8 @@
 //! The graceful stop of this node; drives [`csv_cluster::stop`].
 
-use super::{Engine, Reservation, VOTE_LIMIT};
+use super::{Engine, VOTE_LIMIT};
 use crate::node::proposer::Failed;
+use crate::volumes::keys::Reservation;
 use csv_cluster::db::{ClusterDb, Command, Node, StopStage};
 use csv_cluster::stop::{Local, Next, Stop, group_limit_ms};
 use std::time::Duration;
@@ -82,7 +83,7 @@ pub(crate) async fn say_goodbye(engine: &Engine, to_fence: &[String]) {
         return;
     }
     let (node, incarnation) = (engine.me(), engine.incarnation());
-    let withdrawals = engine.give_keys_back(to_fence, Reservation::Stays).into_iter();
+    let withdrawals = engine.volumes.return_keys(to_fence, Reservation::Stays).into_iter();
     let commands = withdrawals
         .map(|(name, generation)| Command::VolumeWithdraw { name, node, incarnation, generation })
         .chain([Command::NodeDown {

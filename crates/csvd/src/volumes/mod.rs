@@ -1,15 +1,28 @@
-//! The volumes on this node.
+//! The volumes on this node. [`Volumes`] lists them, [`reconcile`] keeps that list equal to the database, and each has an [`agent`].
 
-pub(crate) mod adapters;
+mod adapters;
 pub(crate) mod agent;
-pub(crate) mod copies;
+mod arrivals;
+mod copies;
 pub(crate) mod directories;
 pub(crate) mod fence_request;
+pub(crate) mod hung_paths;
+pub(crate) mod keys;
+pub(crate) mod reconcile;
+pub(crate) mod removal;
+pub(crate) mod trim;
 
-use crate::supervisor::Supervisor;
+use crate::node::LocalNode;
+use crate::san::VolumeDevices;
+use crate::san::scanner::LunScanner;
+use crate::supervisor::{Order, Supervisor};
 use agent::Agent;
+use directories::Directories;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 /// A volume that runs on this node.
 pub(crate) struct LocalVolume {
@@ -18,4 +31,97 @@ pub(crate) struct LocalVolume {
     /// Where the LUN is, if this node has a path.
     pub(crate) device: Option<PathBuf>,
     pub(crate) agent: Arc<Agent>,
+}
+
+/// The volumes that run. Network threads use it too, so the lock of `running` is never held during I/O or a wait for an agent.
+pub(crate) struct Volumes {
+    node: LocalNode,
+    scanner: Arc<LunScanner>,
+    directories: Arc<Directories>,
+    /// Held while csvfs's configuration is written.
+    writing: Mutex<()>,
+    running: Mutex<BTreeMap<String, Arc<LocalVolume>>>,
+    /// Removed volumes whose LUN this node still uses. A name enters with the lock of `running` held.
+    leaving: Mutex<Vec<Weak<str>>>,
+    /// Nothing is started any more. Changed with the lock of `running` held.
+    closed: AtomicBool,
+}
+
+impl Volumes {
+    pub(crate) fn new(node: LocalNode, scanner: Arc<LunScanner>) -> Volumes {
+        let (directories, writing, running, leaving, closed) = Default::default();
+        Volumes { node, scanner, directories, writing, running, leaving, closed }
+    }
+
+    pub(crate) fn directories(&self) -> &Directories {
+        &self.directories
+    }
+
+    /// All agents.
+    pub(crate) fn all(&self) -> Vec<Arc<LocalVolume>> {
+        self.running.lock().values().cloned().collect()
+    }
+
+    /// The agent of a volume.
+    pub(crate) fn find(&self, name: &str) -> Option<Arc<LocalVolume>> {
+        self.running.lock().get(name).cloned()
+    }
+
+    /// Whether this node runs the volume, or has not finished with its LUN since the removal.
+    pub(crate) fn uses(&self, name: &str) -> bool {
+        let running = self.running.lock();
+        running.contains_key(name)
+            || self.leaving.lock().iter().filter_map(Weak::upgrade).any(|leaving| *leaving == *name)
+    }
+
+    /// Lists a volume as leaving until the returned name is dropped.
+    fn mark_leaving(&self, name: &str) -> Arc<str> {
+        let (name, mut leaving) = (Arc::from(name), self.leaving.lock());
+        leaving.retain(|name| name.strong_count() > 0);
+        leaving.push(Arc::downgrade(&name));
+        name
+    }
+
+    /// Something has changed that agents look at.
+    pub(crate) fn wake_all(&self) {
+        for local in self.all() {
+            local.agent.wake();
+        }
+    }
+
+    /// Ends every csvfs, all at the same time, for good.
+    pub(crate) fn stop_all(&self) {
+        let volumes: Vec<Arc<LocalVolume>> = {
+            let running = self.running.lock();
+            self.closed.store(true, Ordering::Release);
+            running.values().cloned().collect()
+        };
+        drop(self.writing.lock());
+        // Nobody is to begin anything anew.
+        for local in &volumes {
+            local.agent.end();
+        }
+        for local in &volumes {
+            local.csvfs.order(Order::Stop);
+        }
+        for local in &volumes {
+            local.csvfs.wait_ended();
+        }
+        self.running.lock().clear();
+    }
+
+    /// Whether the volume's LUN responds on this node.
+    pub(crate) async fn reads_lun(&self, volume: &str) -> bool {
+        let id = self.node.db.read().volumes.get(volume).map(|volume| volume.id);
+        let (Some(id), Some(device)) = (id, self.devices().remove(volume)) else { return false };
+        let scanner = self.scanner.clone();
+        tokio::task::spawn_blocking(move || scanner.carries(&device, id)).await.unwrap_or(false)
+    }
+}
+
+impl VolumeDevices for Volumes {
+    fn devices(&self) -> BTreeMap<String, PathBuf> {
+        let running = self.running.lock();
+        running.iter().filter_map(|(name, local)| Some((name.clone(), local.device.clone()?))).collect()
+    }
 }

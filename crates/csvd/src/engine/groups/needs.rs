@@ -68,7 +68,7 @@ impl Needs {
     pub(super) fn refresh(&mut self, engine: &Arc<Engine>, resources: &BTreeSet<&String>) {
         self.resources.retain(|name, _| resources.contains(name));
         self.availability.refresh(engine);
-        let (volumes, missing) = (self.availability.all(), engine.volumes.directories.missing());
+        let (volumes, missing) = (self.availability.all(), engine.volumes.directories().missing());
         if *self.volumes.0 != volumes || self.missing != missing {
             self.missing = missing;
             self.volumes = (Arc::new(volumes), self.volumes.1 + 1);
@@ -120,7 +120,7 @@ fn missing_path(engine: &Engine, resource: &Resource, used: &BTreeSet<Used>) -> 
                 .iter()
                 .any(|path| path.starts_with(dir.join(name)))
     };
-    let name = engine.volumes.directories.missing().into_iter().find(is_used)?;
+    let name = engine.volumes.directories().missing().into_iter().find(is_used)?;
     let why = "has no path on this node; see `csvctl events`".to_owned();
     Some(Wait::Volume {
         name,
@@ -176,7 +176,7 @@ impl Lookup {
     ) -> Lookup {
         let (engine, resource, (tell, reached)) = (engine.clone(), resource.clone(), channel());
         let started = std::thread::Builder::new().name("volume-lookup".into()).spawn(move || {
-            engine.volumes.directories.follow_database(&engine);
+            engine.volumes.directories().follow_database(&engine);
             let report = |volume: &str| drop(tell.send(Used::Volume(volume.to_owned())));
             let locator = Locator::new(&engine.config.mount_dir, &volumes, &report);
             locator.visit(&resource.kind, &resource.properties, &resource.checkpoints);
@@ -190,7 +190,7 @@ impl Lookup {
             if let Some(saved) = earlier.visit_saved(&resource.name, &resource.kind, &resource.properties) {
                 locator.visit(&resource.kind, &saved, &[]);
             }
-            if !engine.volumes.directories.missing().is_empty() {
+            if !engine.volumes.directories().missing().is_empty() {
                 for entry in used_entries(&earlier, &resource) {
                     drop(tell.send(Used::Entry(entry)));
                 }

@@ -5,9 +5,8 @@
 //! the next one goes on with what programs have open (decision 035), under an agent that knows the LUN. It cannot be the
 //! coordinator, and everybody else goes on.
 
-use super::Engine;
-use super::volumes::Volumes;
-use crate::volumes::{LocalVolume, copies};
+use super::reconcile::Reconciler;
+use super::{LocalVolume, copies};
 use csv_cluster::failover::{PathState, VolumeReport};
 use csv_types::VolumeId;
 use csv_types::admin::Request;
@@ -53,21 +52,18 @@ fn found_none(report: &VolumeReport) -> bool {
     report.csvfs && report.path == PathState::None
 }
 
-impl Volumes {
+impl Reconciler {
     /// Looks for what is missing. Names the volumes whose LUN is there now: their agents have ended, and have to be started anew.
     /// Blocks for as long as LUNs and csvfs need.
-    pub(crate) fn look_again(
-        &self,
-        engine: &Engine,
-        wanted: &BTreeMap<String, VolumeId>,
-    ) -> BTreeSet<String> {
-        if engine.quorum.is_starting()
-            || engine.quorum.cut_off().is_some()
+    pub(crate) fn look_again(&self, wanted: &BTreeMap<String, VolumeId>) -> BTreeSet<String> {
+        if self.node.quorum.is_starting()
+            || self.node.quorum.cut_off().is_some()
             || !self.arrivals.0.lock().is_due(Instant::now())
         {
             return BTreeSet::new();
         }
         let lacking: Vec<(Arc<LocalVolume>, VolumeId)> = self
+            .volumes
             .all()
             .into_iter()
             .filter(|local| local.device.is_none() || found_none(&local.agent.report()))
@@ -79,13 +75,17 @@ impl Volumes {
             .filter(|(local, _)| has_none(local))
             .map(|(local, id)| (local.name.clone(), *id))
             .collect();
-        let found = if !unknown.is_empty() && self.scanner.is_due(&engine.config) {
-            self.scanner.find(&engine.config, &unknown)
+        let found = if !unknown.is_empty() && self.volumes.scanner.is_due(&self.node.config) {
+            self.volumes.scanner.find(&self.node.config, &unknown)
         } else {
             // A configured device needs no scan, and a repair may have rewritten its label.
             let configured = unknown.iter().filter_map(|(name, id)| {
-                let device =
-                    engine.config.luns.get(name).filter(|device| self.scanner.carries(device, *id))?;
+                let device = self
+                    .node
+                    .config
+                    .luns
+                    .get(name)
+                    .filter(|device| self.volumes.scanner.carries(device, *id))?;
                 Some((name.clone(), device.clone()))
             });
             configured.collect()
@@ -94,13 +94,13 @@ impl Volumes {
         for (local, id) in lacking {
             let device = match &local.device {
                 Some(device) if !has_none(&local) => {
-                    Some(device).filter(|device| self.scanner.carries(device, id))
+                    Some(device).filter(|device| self.volumes.scanner.carries(device, id))
                 }
                 Some(_) | None => found.get(&local.name),
             };
             if let Some(device) = device.cloned()
-                && copies::is_lun(engine, &engine.reports, &local.name, &device)
-                && self.use_now(engine, &local, &device)
+                && copies::is_lun(&self.node, &self.links.reports, &local.name, &device)
+                && self.use_now(&local, &device)
             {
                 arrived.insert(local.name.clone());
             }
@@ -109,7 +109,7 @@ impl Volumes {
     }
 
     /// True when the agent has ended, and its csvfs ends or has.
-    fn use_now(&self, engine: &Engine, local: &LocalVolume, device: &Path) -> bool {
+    fn use_now(&self, local: &LocalVolume, device: &Path) -> bool {
         let name = &local.name;
         {
             let mut past = self.arrivals.0.lock();
@@ -133,7 +133,7 @@ impl Volumes {
                 format!("{found}, but csvfs cannot be replaced yet: {error}. Retrying in {again_s} s")
             }
         };
-        engine.event(name, "lun-found", text);
+        self.node.event(name, "lun-found", text);
         true
     }
 }

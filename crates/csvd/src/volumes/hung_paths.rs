@@ -3,11 +3,13 @@
 //! A hanging write cannot be repeated elsewhere, because it might still land. The fence aborts it, and the node then rejoins
 //! the volume like any fenced one.
 
-use super::Engine;
+use super::{LocalVolume, Volumes};
+use crate::node::LocalNode;
+use crate::node::proposer::Proposer;
 use crate::san::others_reach;
-use crate::volumes::LocalVolume;
 use csv_cluster::db::Command;
 use csv_cluster::hang::{ALONE_MS, Hang};
+use csv_net::Peers;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,30 +17,29 @@ use std::time::Duration;
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 const PROPOSE_LIMIT: Duration = Duration::from_secs(3);
 
-pub(super) fn watch(engine: &Arc<Engine>) {
+pub(crate) fn watch(node: &LocalNode, proposer: Proposer, peers: Peers, volumes: Arc<Volumes>) {
     let mut hangs: BTreeMap<String, Hang> = BTreeMap::new();
-    engine.repeat("hung-paths", move |engine| {
-        let engine = engine.upgrade().filter(|engine| !engine.is_stopping())?;
+    node.repeat("hung-paths", move |node| {
         let mut stalled = BTreeMap::new();
-        for local in engine.volumes.all().iter().filter(|local| local.agent.needs_fence_if_alone()) {
+        for local in volumes.all().iter().filter(|local| local.agent.needs_fence_if_alone()) {
             let name = &local.name;
             let mut hang = hangs.remove(name).unwrap_or_default();
-            if hang.observe(engine.quorum.now_ms(), others_reach(&engine, &engine.peers, name)) {
-                request_fence(&engine, local);
+            if hang.observe(node.quorum.now_ms(), others_reach(node, &peers, name)) {
+                request_fence(node, &proposer, local);
             }
             stalled.insert(name.clone(), hang);
         }
         hangs = stalled;
-        Some(CHECK_EVERY)
+        CHECK_EVERY
     });
 }
 
-fn request_fence(engine: &Engine, local: &LocalVolume) {
-    let (name, node) = (local.name.clone(), engine.me());
+fn request_fence(this: &LocalNode, proposer: &Proposer, local: &LocalVolume) {
+    let (name, node) = (local.name.clone(), this.me());
     let reason =
         format!("its I/O to the LUN hangs, while other nodes have reached the LUN for {} s", ALONE_MS / 1000);
     let (epoch, generation, is_owner) = {
-        let db = engine.db.read();
+        let db = this.db.read();
         let Some(volume) = db.volumes.get(&name) else { return };
         let Some(member) = volume.admitted(node) else { return };
         (volume.epoch, member.generation, volume.owner == Some(node))
@@ -48,7 +49,7 @@ fn request_fence(engine: &Engine, local: &LocalVolume) {
         return local.agent.report_path_failed();
     }
     let fence = Command::VolumeFence { name, epoch, node, generation, reason };
-    if let Err(error) = engine.proposer.propose_blocking(fence, PROPOSE_LIMIT) {
+    if let Err(error) = proposer.propose_blocking(fence, PROPOSE_LIMIT) {
         tracing::debug!(%error, "the fence of this node will be requested again");
     }
 }

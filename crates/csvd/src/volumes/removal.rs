@@ -5,16 +5,19 @@
 //! So it does not matter on which node the volume is removed. Keys that were given after the removal are newer
 //! (`generation_floor`) and stay, because the volume may have been added again.
 
-use super::Engine;
+use super::{LocalVolume, Volumes};
+use crate::node::LocalNode;
 use crate::node::events::new_event;
+use crate::node::proposer::Proposer;
+use crate::node::reports::Reports;
 use crate::node::rpc::AskNode;
 use crate::san::{fencing, multipath};
-use crate::volumes::LocalVolume;
 use anyhow::{Context, Result, bail};
 use csv_cluster::agent::Outcome;
-use csv_cluster::db::{Command, Event, EventKind, Volume, parse_own_key, reservation_key};
+use csv_cluster::db::{ClusterDb, Command, Event, EventKind, Volume, parse_own_key, reservation_key};
 use csv_cluster::failover::PathState;
 use csv_lun::witness;
+use csv_net::Peers;
 use csv_node_tools::check::NodeRequest;
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,111 +37,123 @@ const RELEASE_POLL: Duration = Duration::from_millis(50);
 const ROUNDS_MAX: u32 = 10;
 const ROUND_PAUSE: Duration = Duration::from_millis(300);
 
-/// Removes a volume and waits until its LUN is free. Returns what is left undone, in words for the administrator.
-pub(crate) async fn remove_volume(engine: &Arc<Engine>, name: &str) -> Result<Vec<String>> {
-    let (before, after) = {
-        let db = engine.db.read();
-        (db.volumes.get(name).cloned(), db.events.next.saturating_sub(1))
-    };
-    let reaching = nodes_with_path(engine, name);
-    engine.proposer.propose(Command::VolumeRemove { name: name.to_owned() }, PROPOSE_LIMIT).await?;
-    let Some(volume) = before else { return Ok(Vec::new()) };
-    if reaching.is_empty() {
-        let text = unreached(engine, &volume);
-        tell_left(engine, name, EventKind::LunNotFree, text.clone()).await;
-        return Ok(vec![text]);
-    }
-    let mut left = await_keys(engine, name, after, &reaching).await;
-    // One node clears all keys, while another's csvfs may still have the device open exclusively.
-    let releases: JoinSet<Option<String>> =
-        reaching.into_iter().map(|node| await_release(engine.clone(), node, name.to_owned())).collect();
-    left.extend(releases.join_all().await.into_iter().flatten().collect::<BTreeSet<String>>());
-    Ok(left)
+/// Serves `csvctl volume remove`.
+#[derive(Clone)]
+pub(crate) struct Removal {
+    pub(crate) node: LocalNode,
+    pub(crate) proposer: Proposer,
+    pub(crate) peers: Peers,
+    pub(crate) reports: Arc<Reports>,
+    pub(crate) volumes: Arc<Volumes>,
 }
 
-/// Waits until one node has cleared the keys or all have failed, by the events after number `after`. Returns the failures.
-async fn await_keys(engine: &Engine, name: &str, after: u64, reaching: &BTreeSet<NodeId>) -> Vec<String> {
-    let deadline = tokio::time::Instant::now() + FREE_LIMIT;
-    let mut changes = engine.db.changes();
-    loop {
-        let said = said_of_lun(engine, name, after);
-        let Some(left) = left_undone(&said) else { return Vec::new() };
-        if reaching.iter().all(|node| left.contains_key(node)) {
-            return left.into_values().collect();
+impl Removal {
+    /// Removes a volume and waits until its LUN is free. Returns what is left undone, in words for the administrator.
+    pub(crate) async fn remove_volume(&self, name: &str) -> Result<Vec<String>> {
+        let (before, after) = {
+            let db = self.node.db.read();
+            (db.volumes.get(name).cloned(), db.events.next.saturating_sub(1))
+        };
+        let reaching = self.nodes_with_path(name);
+        self.proposer.propose(Command::VolumeRemove { name: name.to_owned() }, PROPOSE_LIMIT).await?;
+        let Some(volume) = before else { return Ok(Vec::new()) };
+        if reaching.is_empty() {
+            let text = self.unreached(&volume);
+            tell_left(&self.node, &self.proposer, name, EventKind::LunNotFree, text.clone()).await;
+            return Ok(vec![text]);
         }
-        if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
-            let mut left: Vec<String> = left.into_values().collect();
-            left.push(format!(
+        let mut left = self.await_keys(name, after, &reaching).await;
+        // One node clears all keys, while another's csvfs may still have the device open exclusively.
+        let releases: JoinSet<Option<String>> =
+            reaching.into_iter().map(|node| self.clone().await_release(node, name.to_owned())).collect();
+        left.extend(releases.join_all().await.into_iter().flatten().collect::<BTreeSet<String>>());
+        Ok(left)
+    }
+
+    /// Waits until one node has cleared the keys or all have failed, by the events after number `after`. Returns the failures.
+    async fn await_keys(&self, name: &str, after: u64, reaching: &BTreeSet<NodeId>) -> Vec<String> {
+        let deadline = tokio::time::Instant::now() + FREE_LIMIT;
+        let mut changes = self.node.db.changes();
+        loop {
+            let said = said_of_lun(&self.node.db.read(), name, after);
+            let Some(left) = left_undone(&said) else { return Vec::new() };
+            if reaching.iter().all(|node| left.contains_key(node)) {
+                return left.into_values().collect();
+            }
+            if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
+                let mut left: Vec<String> = left.into_values().collect();
+                left.push(format!(
                 "it is not known yet whether the LUN of {name} is free; check `csvctl events` for the result"
             ));
-            return left;
+                return left;
+            }
         }
     }
-}
 
-/// Waits until a node has released the LUN of a removed volume. Returns a warning if it does not confirm that in time.
-async fn await_release(engine: Arc<Engine>, node: NodeId, volume: String) -> Option<String> {
-    let released = async {
-        while !confirms_release(&engine, node, &volume).await {
-            tokio::time::sleep(RELEASE_POLL).await;
-        }
-    };
-    tokio::time::timeout(RELEASE_LIMIT, released).await.err()?;
-    let (node, limit_s) = (engine.db.read().node_name(node), RELEASE_LIMIT.as_secs());
-    Some(format!(
-        "{node} has not confirmed within {limit_s} s that it released the LUN of {volume}; check that node and its paths \
+    /// Waits until a node has released the LUN of a removed volume. Returns a warning if it does not confirm that in time.
+    async fn await_release(self, node: NodeId, volume: String) -> Option<String> {
+        let released = async {
+            while !self.confirms_release(node, &volume).await {
+                tokio::time::sleep(RELEASE_POLL).await;
+            }
+        };
+        tokio::time::timeout(RELEASE_LIMIT, released).await.err()?;
+        let (node, limit_s) = (self.node.db.read().node_name(node), RELEASE_LIMIT.as_secs());
+        Some(format!(
+            "{node} has not confirmed within {limit_s} s that it released the LUN of {volume}; check that node and its paths \
              before you reuse the LUN"
-    ))
-}
-
-async fn confirms_release(engine: &Engine, node: NodeId, volume: &str) -> bool {
-    if node == engine.me() {
-        return !engine.volumes.uses(volume);
+        ))
     }
-    let request = NodeRequest::HasReleased { volume: volume.to_owned() };
-    engine.peers.ask(node, request, RELEASE_LIMIT).await.unwrap_or(false)
-}
 
-/// Nodes that are up and have a device for the volume, by their last word.
-fn nodes_with_path(engine: &Engine, name: &str) -> BTreeSet<NodeId> {
-    let up: Vec<NodeId> = {
-        let db = engine.db.read();
-        db.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect()
-    };
-    let own = engine.volumes.find(name).map(|local| local.agent.report());
-    let has_path = |node: &NodeId| {
-        let report = if *node == engine.me() { own.clone() } else { engine.reports.volume(*node, name) };
-        report.is_some_and(|report| report.path != PathState::None)
-    };
-    up.into_iter().filter(has_path).collect()
+    async fn confirms_release(&self, node: NodeId, volume: &str) -> bool {
+        if node == self.node.me() {
+            return !self.volumes.uses(volume);
+        }
+        let request = NodeRequest::HasReleased { volume: volume.to_owned() };
+        self.peers.ask(node, request, RELEASE_LIMIT).await.unwrap_or(false)
+    }
+
+    /// Nodes that are up and have a device for the volume, by their last word.
+    fn nodes_with_path(&self, name: &str) -> BTreeSet<NodeId> {
+        let up: Vec<NodeId> = {
+            let db = self.node.db.read();
+            db.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect()
+        };
+        let own = self.volumes.find(name).map(|local| local.agent.report());
+        let has_path = |node: &NodeId| {
+            let report = if *node == self.node.me() { own.clone() } else { self.reports.volume(*node, name) };
+            report.is_some_and(|report| report.path != PathState::None)
+        };
+        up.into_iter().filter(has_path).collect()
+    }
+
+    fn unreached(&self, volume: &Volume) -> String {
+        let db = self.node.db.read();
+        let members: Vec<String> = volume.members.keys().map(|node| db.node_name(*node)).collect();
+        let keys = if members.is_empty() {
+            String::new()
+        } else {
+            format!("the keys of {} and ", members.join(", "))
+        };
+        format!("no node can reach the LUN of {}: {keys}its label will remain on it", volume.name)
+    }
 }
 
 /// What nodes have said of the LUN since that event: the kind, who, and the text.
-fn said_of_lun(engine: &Engine, name: &str, after: u64) -> Vec<(u32, NodeId, String)> {
-    let db = engine.db.read();
+fn said_of_lun(db: &ClusterDb, name: &str, after: u64) -> Vec<(u32, NodeId, String)> {
     let of_lun = db.events.after(after).filter(|event| event.subject == name);
     of_lun.filter_map(|event| Some((event.id, event.node?, event.message.clone()))).collect()
 }
 
 /// Number of the event that says that the volume was removed last.
-fn removal_of(engine: &Engine, name: &str) -> u64 {
+fn removal_of(db: &ClusterDb, name: &str) -> u64 {
     let is_removal = |event: &&Event| event.id == EventKind::VolumeRemoved.id() && event.subject == name;
-    engine.db.read().events.ring.iter().rfind(is_removal).map_or(0, |event| event.number)
+    db.events.ring.iter().rfind(is_removal).map_or(0, |event| event.number)
 }
 
-fn unreached(engine: &Engine, volume: &Volume) -> String {
-    let db = engine.db.read();
-    let members: Vec<String> = volume.members.keys().map(|node| db.node_name(*node)).collect();
-    let keys =
-        if members.is_empty() { String::new() } else { format!("the keys of {} and ", members.join(", ")) };
-    format!("no node can reach the LUN of {}: {keys}its label will remain on it", volume.name)
-}
-
-async fn tell_left(engine: &Engine, name: &str, kind: EventKind, message: String) {
-    let event = new_event(kind, engine.proposer.cluster_ms(), Some(engine.me()), name, message);
-    if let Err(error) =
-        engine.proposer.propose(Command::EventAdd { events: vec![event] }, PROPOSE_LIMIT).await
-    {
+async fn tell_left(this: &LocalNode, proposer: &Proposer, name: &str, kind: EventKind, message: String) {
+    let event = new_event(kind, proposer.cluster_ms(), Some(this.me()), name, message);
+    if let Err(error) = proposer.propose(Command::EventAdd { events: vec![event] }, PROPOSE_LIMIT).await {
         tracing::warn!(%error, name, "cannot report to the cluster whether the LUN is free");
     }
 }
@@ -154,21 +169,27 @@ fn left_undone(said: &[(u32, NodeId, String)]) -> Option<BTreeMap<NodeId, String
 
 /// The volume of this agent is gone. When its csvfs has ended, keys up to that generation are taken off its LUN, in a thread of its
 /// own: a LUN that does not answer must not hold other volumes up. `leaving` is held until this node is done with the LUN.
-pub(super) fn leave(engine: &Arc<Engine>, local: Arc<LocalVolume>, leaving: Arc<str>, generation_max: u32) {
+pub(super) fn leave(
+    this: &LocalNode,
+    proposer: &Proposer,
+    local: Arc<LocalVolume>,
+    leaving: Arc<str>,
+    generation_max: u32,
+) {
     if local.agent.wrong_disk().is_some() {
         return;
     }
     let Some(device) = local.device.clone() else { return };
-    let engine = engine.clone();
+    let (this, proposer) = (this.clone(), proposer.clone());
     let name = local.name.clone();
     let thread = move || {
         local.csvfs.wait_ended();
-        let (kind, text) = match free(&engine, &device, generation_max) {
+        let (kind, text) = match free(&this, &device, generation_max) {
             Ok(()) => {
                 (EventKind::LunFree, format!("the LUN of {name} is free: no key of this cluster is on it"))
             }
             Err(error) => {
-                let (node, device) = (&engine.identity.name, device.display());
+                let (node, device) = (&this.identity.name, device.display());
                 let text = format!(
                     "{node} cannot free the LUN of {name} ({device}), and keys may remain on it: {error:#}"
                 );
@@ -177,9 +198,9 @@ pub(super) fn leave(engine: &Arc<Engine>, local: Arc<LocalVolume>, leaving: Arc<
         };
         drop(leaving);
         // Once is enough, whoever did it.
-        let removal = removal_of(&engine, &name);
-        if left_undone(&said_of_lun(&engine, &name, removal)).is_some() {
-            engine.runtime.block_on(tell_left(&engine, &name, kind, text));
+        let removal = removal_of(&this.db.read(), &name);
+        if left_undone(&said_of_lun(&this.db.read(), &name, removal)).is_some() {
+            this.runtime.block_on(tell_left(&this, &proposer, &name, kind, text));
         }
     };
     if let Err(error) = std::thread::Builder::new().name("free-lun".into()).spawn(thread) {
@@ -187,9 +208,9 @@ pub(super) fn leave(engine: &Arc<Engine>, local: Arc<LocalVolume>, leaving: Arc<
     }
 }
 
-fn free(engine: &Engine, device: &Path, generation_max: u32) -> Result<()> {
+fn free(this: &LocalNode, device: &Path, generation_max: u32) -> Result<()> {
     multipath::forget_key(device);
-    let (id, me) = (engine.db.read().id, engine.me());
+    let (id, me) = (this.db.read().id, this.me());
     let mut why = String::new();
     for round in 0..ROUNDS_MAX {
         if round > 0 {
