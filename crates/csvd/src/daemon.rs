@@ -2,7 +2,6 @@
 
 use crate::consensus::forced_start;
 use crate::engine::groups::end_hosts_of_a_former_life;
-use crate::engine::witness::node::{self, WitnessNode};
 use crate::engine::{Engine, backup, lifecycle, stop};
 use crate::network::trust::WITNESS_NODE;
 use crate::node::clock::unix_ms;
@@ -10,6 +9,7 @@ use crate::node::events::Events;
 use crate::node::identity::{self, Identity};
 use crate::supervisor::process::end_leftovers;
 use crate::volumes::keys::Reservation;
+use crate::witness::node::{self, WitnessNode};
 use anyhow::{Context, Result, bail};
 use csv_types::config::LocalConfig;
 use std::path::Path;
@@ -191,7 +191,8 @@ impl Daemon {
         let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         self.not_in_cluster()?;
         if self.as_witness {
-            let witness = self.runtime.block_on(node::join(&self.config, token))?;
+            let identity = self.runtime.block_on(lifecycle::join_as_witness(&self.config, token))?;
+            let witness = self.runtime.block_on(node::start(&self.config, identity))?;
             let text = format!("this host is the witness node of cluster {}", witness.identity.cluster_name);
             self.event("cluster-joined", text);
             *self.witness.lock().unwrap_or_else(PoisonError::into_inner) = Some(witness);

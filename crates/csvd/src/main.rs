@@ -20,6 +20,7 @@ mod supervisor;
 mod tickle;
 mod volumes;
 mod watchdog;
+mod witness;
 
 use anyhow::Context;
 use clap::Parser;

@@ -3,11 +3,10 @@
 use crate::canonical;
 use crate::daemon::Daemon;
 use crate::engine::groups::{outside, properties};
-use crate::engine::witness::{node, setup};
-use crate::engine::{Engine, backup, check, open_files};
+use crate::engine::{Engine, backup, check, open_files, witness_admission};
 use crate::node::proposer::Failed;
 use crate::node::rpc::AskNode;
-use crate::san::scanner::{LunScanner, NOT_SHARED};
+use crate::san::scanner::{self, LunScanner};
 use anyhow::{Context, Result, bail};
 use csv_api_client::model::{ClusterStatus, NodeStatus, QuorumStatus};
 use csv_api_server::names;
@@ -85,7 +84,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         }
         Is::Line(ask) => reply(ask, |ask| daemon.block_on(outside::use_line(&engine()?, ask.node, ask.step))),
         Is::MakeDiskWitness(ask) => reply(ask, |ask| {
-            daemon.block_on(setup::make_disk_witness(&engine()?, ask.device, ask.name, ask.force))
+            daemon.block_on(engine()?.witness_setup.make_disk_witness(ask.device, ask.name, ask.force))
         }),
         Is::SetWitnessNode(ask) => {
             reply(ask, |ask| set_witness_node(daemon, ask.name, ask.addr, Duration::from_secs(ask.valid_s)))
@@ -173,7 +172,7 @@ fn record_repair(daemon: &Daemon, key: String, value: Option<String>) -> Result<
 fn set_witness_node(daemon: &Daemon, name: String, addr: IpAddr, valid: Duration) -> Result<String> {
     let engine = daemon.engine()?;
     csv_net::pki::check_node_name(&name)?;
-    daemon.block_on(node::name_witness_node(&engine, name, addr, valid))
+    daemon.block_on(witness_admission::name_witness_node(&engine, name, addr, valid))
 }
 
 fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<PathBuf>) -> Result<Applied> {
@@ -211,15 +210,14 @@ fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<Pat
 /// The disk whose label has that name, of this cluster. Two volumes may carry one name, such as one that was made anew beside the old
 /// one: then the administrator has to choose.
 fn labelled(config: &LocalConfig, name: &str, cluster: Uuid) -> Result<PathBuf> {
-    let disks = std::fs::read_dir("/sys/block").context("the disks of this node cannot be listed")?;
-    let names = disks.filter_map(|entry| Some(entry.ok()?.file_name().to_string_lossy().into_owned()));
+    let disks = scanner::shareable_disks().context("the disks of this node cannot be listed")?;
     let volume_of = |disk: String| {
         let device = Path::new("/dev").join(disk);
         let lun = Lun::open(&device, LunOptions { read_only: true, ..LunOptions::default() }).ok()?;
         let label = csv_lun::label::read_label(&lun).ok()??;
         (label.cluster_id == cluster).then_some((label, device))
     };
-    let volumes: Vec<_> = to_look_at(config.scan_luns, names).into_iter().filter_map(volume_of).collect();
+    let volumes: Vec<_> = disks.into_iter().filter_map(volume_of).collect();
     let labels: BTreeSet<&String> = volumes.iter().map(|(label, _)| &label.name).collect();
     let name = input::find(labels, name).unwrap_or(name);
     let mut found: BTreeMap<VolumeId, Vec<PathBuf>> = BTreeMap::new();
@@ -260,12 +258,6 @@ fn only_one(name: &str, found: &BTreeMap<VolumeId, Vec<PathBuf>>) -> Result<Volu
             )
         }
     }
-}
-
-/// The disks that may be LUNs, if any are to be looked at.
-fn to_look_at(scan_luns: bool, disks: impl Iterator<Item = String>) -> Vec<String> {
-    let shared = |disk: &String| scan_luns && !NOT_SHARED.iter().any(|prefix| disk.starts_with(prefix));
-    disks.filter(shared).collect()
 }
 
 /// Who holds the witness is found out before, and only for those who want it: its LUN may take its time.
@@ -389,13 +381,6 @@ mod tests {
             assert!(refused.contains(word), "no {word} in: {refused}");
         }
         assert!(only_one("Data", &BTreeMap::new()).unwrap_err().to_string().contains("volume create"));
-    }
-
-    #[test]
-    fn disks_are_looked_at_only_where_that_is_wanted_and_they_can_be_shared() {
-        let disks = || ["loop0", "sda", "dm-0", "zram0", "nvme0n1"].map(str::to_owned).into_iter();
-        assert_eq!(to_look_at(true, disks()), ["sda", "dm-0", "nvme0n1"]);
-        assert!(to_look_at(false, disks()).is_empty());
     }
 
     #[test]

@@ -6,10 +6,10 @@
 use super::Engine;
 use super::groups::{migrate, outside};
 use super::lifecycle::VERSION;
-use super::witness::setup;
 use crate::network::trust;
 use crate::node::clock::unix_ms;
 use crate::node::rpc::AskNode;
+use crate::witness::setup;
 use bytes::Bytes;
 use csv_cluster::db::FEATURE_LEVEL;
 use csv_lun::{Lun, LunOptions};
@@ -106,7 +106,8 @@ pub(crate) async fn answer_node(engine: &Arc<Engine>, request_json: &[u8]) -> Re
         }
         NodeRequest::SeesWitness { name, id, device } => {
             let engine = engine.clone();
-            let seen = tokio::task::spawn_blocking(move || setup::sees_witness(&engine, &name, id, &device));
+            let seen =
+                tokio::task::spawn_blocking(move || setup::sees_witness(&engine.config, &name, id, &device));
             json(serde_json::to_vec(&seen.await.map_err(|error| failed(error.to_string()))?))
         }
     }

@@ -1,7 +1,7 @@
 //! Creating a cluster, joining one, letting others join, leaving.
 
-use super::witness::node;
-use super::{Engine, VOTE_LIMIT};
+use super::{Engine, VOTE_LIMIT, witness_admission};
+use crate::network::trust::WITNESS_NODE;
 use crate::node::clock::unix_ms;
 use crate::node::events::Events;
 use crate::node::identity::{self, Identity};
@@ -165,8 +165,8 @@ impl Engine {
 
     /// Somebody wants to become a node.
     pub(crate) async fn admit_node(&self, joining: Joining) -> Result<JoinGrant, Refusal> {
-        if node::is_witness_token(self, &joining.token_sha256) {
-            return node::admit_witness(self, joining).await;
+        if witness_admission::is_witness_token(self, &joining.token_sha256) {
+            return witness_admission::admit_witness(self, joining).await;
         }
         let failed = |text: String| Refusal::new(RefusalKind::Failed, text);
         // The log of this member may be behind, and another one know the token.
@@ -318,4 +318,18 @@ impl Engine {
         }
         Ok(())
     }
+}
+
+/// Makes this machine the witness node of the token's cluster.
+pub(crate) async fn join_as_witness(config: &LocalConfig, token: &str) -> Result<Identity> {
+    let admitted = ask_to_join(config, token, false).await?;
+    if admitted.grant.node != WITNESS_NODE {
+        bail!(
+            "this token is for a node, but this csvd is running as a witness: use a token from `csvctl quorum \
+             set --node`, and evict {} ({})",
+            config.node,
+            admitted.grant.node
+        );
+    }
+    admitted.keep(config)
 }

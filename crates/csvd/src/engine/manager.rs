@@ -5,7 +5,7 @@
 use super::Engine;
 use super::groups::outside;
 use super::lifecycle::new_secrets;
-use super::witness::node;
+use crate::network::trust::CERTIFICATE;
 use crate::node::clock::unix_ms;
 use crate::node::events::new_event;
 use csv_cluster::db::{ClusterDb, Command, EventKind, NodeState, Witness};
@@ -199,7 +199,7 @@ async fn keep_witness(engine: &Engine, metrics: &Metrics) -> Result<(), String> 
         Witness::Disk { name, device, .. } => Some(RaftNode { name, addr: device }),
         // It has a certificate once it has joined.
         Witness::Node { name, addr } => {
-            node::witness_certificate(engine).map(|_| RaftNode { name, addr: addr.to_string() })
+            engine.db.read().properties.get(CERTIFICATE).map(|_| RaftNode { name, addr: addr.to_string() })
         }
     };
     engine.consensus.add_witness(find, PROPOSE_LIMIT).await.map_err(|error| error.to_string())

@@ -26,7 +26,7 @@ pub(crate) mod open_files;
 pub(crate) mod stop;
 mod system_disk;
 mod version;
-pub(crate) mod witness;
+pub(crate) mod witness_admission;
 
 use crate::consensus::Consensus;
 use crate::consensus::transport::Net;
@@ -52,6 +52,8 @@ use crate::volumes::agent::AgentLinks;
 use crate::volumes::reconcile::Reconciler;
 use crate::volumes::removal::Removal;
 use crate::volumes::{Volumes, hung_paths, trim};
+use crate::witness::driver::{DiskWitness, Driver};
+use crate::witness::setup::WitnessSetup;
 use anyhow::Result;
 use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};
 use csv_net::{Peers, PeersOptions, Secrets, ServerOptions};
@@ -62,7 +64,6 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use witness::driver::DiskWitness;
 
 /// For the vote of a node that stops to be taken.
 const VOTE_LIMIT: Duration = Duration::from_secs(5);
@@ -70,6 +71,7 @@ const VOTE_LIMIT: Duration = Duration::from_secs(5);
 /// See the module.
 pub(crate) struct Engine {
     pub(crate) node: LocalNode,
+    pub(crate) witness_setup: WitnessSetup,
     pub(crate) removal: Removal,
     pub(crate) book: Arc<AddressBook>,
     pub(crate) forwarder: Arc<EventForwarder>,
@@ -84,7 +86,7 @@ pub(crate) struct Engine {
     pub(crate) detector: Arc<FailureDetector>,
     secrets: Arc<Secrets>,
     shared: SharedSecrets,
-    pub(crate) disk_witness: DiskWitness,
+    pub(crate) disk_witness: Arc<DiskWitness>,
 
     /// The manager looks again.
     planning: tokio::sync::Notify,
@@ -140,6 +142,11 @@ impl Engine {
         let scanner = Arc::<LunScanner>::default();
         let volumes = Arc::new(Volumes::new(node.clone(), scanner.clone()));
         let engine = Arc::new(Engine {
+            witness_setup: WitnessSetup {
+                node: node.clone(),
+                proposer: proposer.clone(),
+                peers: peers.clone(),
+            },
             removal: Removal {
                 node: node.clone(),
                 proposer: proposer.clone(),
@@ -169,7 +176,7 @@ impl Engine {
             control,
             secrets,
             shared: SharedSecrets::default(),
-            disk_witness: DiskWitness::new(),
+            disk_witness: Arc::new(DiskWitness::new()),
         });
         engine.open().await?;
         Ok(engine)
@@ -210,7 +217,11 @@ impl Engine {
         tokio::spawn(self.clone().watch_self());
         tokio::spawn(self.clone().tell_version());
         self.groups.start(self)?;
-        DiskWitness::start(self)?;
+        let raft = self.consensus.raft().clone();
+        let transport = Arc::new(Net::of_witness(self.me(), self.peers.clone(), Some(raft.clone())));
+        let (slot, shared) = (self.consensus.witness.clone(), self.disk_witness.clone());
+        Driver { node: self.node.clone(), raft, detector: self.detector.clone(), slot, transport, shared }
+            .start()?;
         Ok(())
     }
 
@@ -223,10 +234,6 @@ impl Engine {
             routes: self.routes.clone(),
             report_changed: Arc::new(move || engine.report_changed()),
         }
-    }
-
-    pub(crate) fn witness_net(&self) -> Net {
-        Net::of_witness(self.me(), self.peers.clone(), Some(self.consensus.raft().clone()))
     }
 
     /// Looks at something in a thread of its own. `look` says how long until the next time, and `None` when the engine is gone,

@@ -16,9 +16,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-/// Devices that cannot be a LUN of a cluster.
-pub(crate) const NOT_SHARED: [&str; 5] = ["loop", "ram", "sr", "zram", "fd"];
-
 /// For all disks together.
 const LOOK_LIMIT: Duration = Duration::from_secs(5);
 /// Disks are read again after so long when no disk has come or gone: one that could not be read may be by now.
@@ -130,13 +127,21 @@ impl LunScanner {
     }
 }
 
+/// The names of the host's disks that could be shared.
+pub(crate) fn shareable_disks() -> std::io::Result<Vec<String>> {
+    let names =
+        fs::read_dir("/sys/block")?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
+    Ok(names.filter(|disk| may_be_shared(disk)).collect())
+}
+
+fn may_be_shared(disk: &str) -> bool {
+    !["loop", "ram", "sr", "zram", "fd"].iter().any(|prefix| disk.starts_with(prefix))
+}
+
 /// Disks that may be LUNs; multipath devices before their paths. Without those that something else is about to take, by udev.
 fn disks() -> Vec<PathBuf> {
-    let Ok(entries) = fs::read_dir("/sys/block") else { return Vec::new() };
-    let mut disks: Vec<String> = entries
-        .filter_map(|entry| Some(entry.ok()?.file_name().to_string_lossy().into_owned()))
-        .filter(|disk| !NOT_SHARED.iter().any(|prefix| disk.starts_with(prefix)) && is_settled(disk))
-        .collect();
+    let mut disks = shareable_disks().unwrap_or_default();
+    disks.retain(|disk| is_settled(disk));
     disks.sort_by_key(|disk| (!disk.starts_with("dm-"), disk.clone()));
     disks.into_iter().map(|disk| Path::new("/dev").join(disk)).collect()
 }
@@ -212,6 +217,13 @@ mod tests {
 
     const MULTIPATH: &str = "/dev/dm-0";
     const PATH: &str = "/dev/sda";
+
+    #[test]
+    fn virtual_disks_of_this_host_cannot_be_shared() {
+        let disks =
+            ["loop0", "sda", "dm-0", "zram0", "nvme0n1"].into_iter().filter(|disk| may_be_shared(disk));
+        assert_eq!(Vec::from_iter(disks), ["sda", "dm-0", "nvme0n1"]);
+    }
 
     #[test]
     fn a_path_that_multipath_claims_is_left_to_it() {

@@ -3,7 +3,6 @@
 use super::driver::{Message, Seat};
 use super::lun::WitnessLun;
 use crate::consensus::witness_voter::WitnessVoter;
-use crate::engine::Engine;
 use csv_cluster::db::Witness as Config;
 use csv_cluster::witness::{Effect, Input, Op, Outcome};
 use csv_raft::{BoxFuture, Gate, OpenStorage};
@@ -59,25 +58,25 @@ impl Drop for Counted {
 }
 
 impl Seat {
-    pub(super) fn carry_out(&mut self, engine: &Arc<Engine>, effects: Vec<Effect>) {
+    pub(super) fn carry_out(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::ReadSlot { op } | Effect::ReadKeys { op } => {
-                    self.operate(engine, op, |lun| (lun.read_slot(), None));
+                    self.operate(op, |lun| (lun.read_slot(), None));
                 }
                 Effect::Renew { op, counter } => {
-                    self.operate(engine, op, move |lun| (lun.renew(counter), None));
+                    self.operate(op, move |lun| (lun.renew(counter), None));
                 }
-                Effect::Verify { op } => self.operate(engine, op, |lun| (lun.verify(), None)),
-                Effect::ReadState { op } => self.operate(engine, op, |lun| match lun.read_state() {
+                Effect::Verify { op } => self.operate(op, |lun| (lun.verify(), None)),
+                Effect::ReadState { op } => self.operate(op, |lun| match lun.read_state() {
                     Ok(storage) => (Outcome::Ok, Some(storage)),
                     Err(error) => (Outcome::Failed(format!("{error:#}")), None),
                 }),
-                Effect::TakeOver { op, victim } => self.take_over(engine, op, victim),
-                Effect::StartVoter => self.start_voter(engine),
+                Effect::TakeOver { op, victim } => self.take_over(op, victim),
+                Effect::StartVoter => self.start_voter(),
                 Effect::StopVoter { reason } => {
-                    self.stop_voter(engine);
-                    engine.event(
+                    self.stop_voter();
+                    self.driver.node.event(
                         "",
                         "witness-lost",
                         format!("the disk witness is stopping on this node: {reason}"),
@@ -85,8 +84,8 @@ impl Seat {
                 }
                 Effect::Answer { id } => self.answer(id, true),
                 Effect::Deny { id } => self.answer(id, false),
-                Effect::Release => self.release(engine),
-                Effect::Lost { reason } => self.lost(engine, reason),
+                Effect::Release => self.release(),
+                Effect::Lost { reason } => self.lost(reason),
             }
         }
     }
@@ -101,17 +100,16 @@ impl Seat {
     /// Runs an operation where it may block; its end comes back as a message.
     fn operate(
         &mut self,
-        engine: &Engine,
         op: Op,
         work: impl FnOnce(&WitnessLun) -> (Outcome, Option<OpenStorage>) + Send + 'static,
     ) {
-        let (lun, messages) = (self.lun.clone(), self.messages.clone());
+        let (lun, messages) = (self.lun.clone(), self.driver.shared.messages.clone());
         let Some(counted) = Counted::enter(&self.running.operations) else {
             let outcome = Outcome::Failed("earlier operations are hung".to_owned());
             let _ended = messages.send(Message::Done { op, outcome, storage: None });
             return;
         };
-        engine.runtime.spawn_blocking(move || {
+        self.driver.node.runtime.spawn_blocking(move || {
             let (outcome, storage) = work(&lun);
             drop(counted);
             let _ended = messages.send(Message::Done { op, outcome, storage: storage.map(Box::new) });
@@ -119,13 +117,13 @@ impl Seat {
     }
 
     /// Only when nothing of the former voter can write any more.
-    fn take_over(&mut self, engine: &Engine, op: Op, victim: Option<u64>) {
+    fn take_over(&mut self, op: Op, victim: Option<u64>) {
         let Some(ending) = self.running.ending.take() else {
-            self.operate(engine, op, move |lun| (lun.take_over(victim), None));
+            self.operate(op, move |lun| (lun.take_over(victim), None));
             return;
         };
-        let runtime = engine.runtime.clone();
-        self.operate(engine, op, move |lun| {
+        let runtime = self.driver.node.runtime.clone();
+        self.operate(op, move |lun| {
             if runtime.block_on(async { tokio::time::timeout(ENDING_LIMIT, ending).await }).is_err() {
                 return (Outcome::Failed("the previous voter has not stopped".to_owned()), None);
             }
@@ -133,10 +131,10 @@ impl Seat {
         });
     }
 
-    fn start_voter(&mut self, engine: &Arc<Engine>) {
+    fn start_voter(&mut self) {
         let Some(storage) = self.running.storage.take() else {
             // Cannot be: the arbitration starts it after a reading only.
-            self.feed(engine, Input::Yield);
+            self.feed(Input::Yield);
             return;
         };
         for warning in &storage.warnings {
@@ -144,48 +142,43 @@ impl Seat {
         }
         self.running.tenure += 1;
         let tenure = self.running.tenure;
-        let gate: Arc<dyn Gate> = Arc::new(VerifyGate(self.messages.clone()));
+        let gate: Arc<dyn Gate> = Arc::new(VerifyGate(self.driver.shared.messages.clone()));
         let id = self.lun.id();
         let named = Arc::new(
             move |db: &csv_cluster::db::ClusterDb| matches!(&db.quorum.witness, Config::Disk { lun_id, .. } if *lun_id == id),
         );
-        let started = engine.runtime.block_on(WitnessVoter::start(
-            storage,
-            Arc::new(engine.witness_net()),
-            Some(gate),
-            named,
-        ));
-        match started {
+        let start = WitnessVoter::start(storage, self.driver.transport.clone(), Some(gate), named);
+        match self.driver.node.runtime.block_on(start) {
             Ok(voter) => {
-                let (handle, messages) = (voter.handle().clone(), self.messages.clone());
-                engine.consensus.witness.replace(Some(voter));
-                engine.runtime.spawn(async move {
+                let (handle, messages) = (voter.handle().clone(), self.driver.shared.messages.clone());
+                self.driver.slot.replace(Some(voter));
+                self.driver.node.runtime.spawn(async move {
                     let stop = handle.fatal().await;
                     let _ended = messages.send(Message::VoterEnded { tenure, why: format!("{stop:?}") });
                 });
-                engine.event("", "witness-taken", "the disk witness runs here now".to_owned());
+                self.driver.node.event("", "witness-taken", "the disk witness runs here now".to_owned());
             }
             Err(error) => {
-                self.failed(engine, &format!("the witness's voter cannot be started: {error}"));
+                self.failed(&format!("the witness's voter cannot be started: {error}"));
             }
         }
     }
 
     /// From here on no answer goes out, and no write begins.
-    pub(super) fn stop_voter(&mut self, engine: &Engine) {
-        let voter = engine.consensus.witness.replace(None);
+    pub(super) fn stop_voter(&mut self) {
+        let voter = self.driver.slot.replace(None);
         self.lun.revoke();
         if let Some(voter) = voter {
             let ending = async move { voter.handle().shutdown().await };
-            self.running.ending = Some(engine.runtime.spawn(ending));
+            self.running.ending = Some(self.driver.node.runtime.spawn(ending));
         }
     }
 
     /// After the voter's end, so that nothing of it meets another holder.
-    fn release(&mut self, engine: &Engine) {
+    fn release(&mut self) {
         let (lun, ending) = (self.lun.clone(), self.running.ending.take());
-        let runtime = engine.runtime.clone();
-        self.running.ending = Some(engine.runtime.spawn_blocking(move || {
+        let runtime = self.driver.node.runtime.clone();
+        self.running.ending = Some(self.driver.node.runtime.spawn_blocking(move || {
             if let Some(ending) = ending {
                 let _late = runtime.block_on(async { tokio::time::timeout(ENDING_LIMIT, ending).await });
             }
@@ -196,9 +189,10 @@ impl Seat {
     }
 
     /// Waits for what has been begun.
-    pub(super) fn end(&mut self, engine: &Engine) {
+    pub(super) fn end(&mut self) {
         if let Some(ending) = self.running.ending.take() {
-            let _late = engine.runtime.block_on(async { tokio::time::timeout(ENDING_LIMIT, ending).await });
+            let _late =
+                self.driver.node.runtime.block_on(async { tokio::time::timeout(ENDING_LIMIT, ending).await });
         }
     }
 }

@@ -7,22 +7,17 @@
 //!
 //! Failure: when its database fails it says nothing any more; the cluster takes its vote away.
 
-use super::setup;
 use crate::consensus::transport::{Net, rpc_of};
 use crate::consensus::witness_voter::WitnessVoter;
-use crate::engine::Engine;
-use crate::engine::lifecycle::{LIMIT, ask_to_join};
 use crate::network::listener::Listener;
-use crate::network::trust::{self, CERTIFICATE, Introduced, WITNESS_NODE, is_witness_node};
-use crate::node::clock::unix_ms;
+use crate::network::trust::{self, Introduced, WITNESS_NODE, is_witness_node};
 use crate::node::identity::{self, Identity};
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use csv_cluster::db::{ClusterDb, Command, Witness};
+use csv_cluster::db::ClusterDb;
 use csv_cluster::quorum::VoterId as Voter;
 use csv_net::{
-    Handler, JoinGrant, Joining, Peer, Peers, PeersOptions, RaftCall, Refusal, RefusalKind, Secrets,
-    ServerOptions, Token, async_trait,
+    Handler, Peer, Peers, PeersOptions, RaftCall, Refusal, RefusalKind, Secrets, ServerOptions, async_trait,
 };
 use csv_types::config::LocalConfig;
 use std::net::{IpAddr, SocketAddr};
@@ -30,72 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Property: SHA-256 of the token that is for the witness node.
-const TOKEN: &str = "witness.token";
 const TICK: Duration = Duration::from_millis(200);
-
-/// The certificate of the witness node that has joined.
-pub(crate) fn witness_certificate(engine: &Engine) -> Option<String> {
-    engine.db.read().properties.get(CERTIFICATE).cloned()
-}
-
-/// Names a witness node and makes the token with which it joins.
-pub(crate) async fn name_witness_node(
-    engine: &Engine,
-    name: String,
-    addr: IpAddr,
-    valid: Duration,
-) -> Result<String> {
-    setup::no_witness_yet(engine)?;
-    let property = |key: &str, value| Command::Property { key: key.to_owned(), value };
-    engine.proposer.propose(property(CERTIFICATE, None), LIMIT).await?;
-    setup::set_witness(engine, Witness::Node { name, addr }).await?;
-    let text = engine.make_token(valid, 1).await?;
-    let sha256 = Token::parse(&text)?.sha256();
-    engine.proposer.propose(property(TOKEN, Some(sha256)), LIMIT).await?;
-    Ok(text)
-}
-
-/// Is it the witness node that shows this token?
-pub(crate) fn is_witness_token(engine: &Engine, sha256: &str) -> bool {
-    engine.db.read().properties.get(TOKEN).is_some_and(|token| token == sha256)
-}
-
-/// The witness node wants to join.
-pub(crate) async fn admit_witness(engine: &Engine, joining: Joining) -> Result<JoinGrant, Refusal> {
-    let failed = |text: String| Refusal::new(RefusalKind::Failed, text);
-    let request = &joining.request;
-    {
-        let db = engine.db.read();
-        let good = db.tokens.get(&joining.token_sha256);
-        if good
-            .is_none_or(|token| token.uses_left == 0 || token.expires_unix_ms < engine.proposer.cluster_ms())
-        {
-            return Err(failed("the witness node's token has already been used or is out of date".into()));
-        }
-        match &db.quorum.witness {
-            Witness::Node { name, addr } if *name == request.name && *addr == request.addr => {}
-            other @ (Witness::None | Witness::Disk { .. } | Witness::Node { .. }) => {
-                return Err(failed(format!(
-                    "the token is for the {other}, not for {} ({})",
-                    request.name, request.addr
-                )));
-            }
-        }
-        csv_net::join::check_clocks(request.now_unix_ms, unix_ms(), db.settings.clock_skew_max_ms)
-            .map_err(failed)?;
-    }
-    let sha256 = request.key_sha256.clone();
-    // The token first: whoever comes second finds it used up.
-    for command in [
-        Command::TokenRevoke { sha256: joining.token_sha256.clone() },
-        Command::Property { key: TOKEN.to_owned(), value: None },
-        Command::Property { key: CERTIFICATE.to_owned(), value: Some(sha256) },
-    ] {
-        engine.proposer.propose(command, LIMIT).await.map_err(|error| failed(error.to_string()))?;
-    }
-    Ok(engine.grant(WITNESS_NODE))
-}
 
 /// The running witness node.
 #[derive(Debug)]
@@ -107,20 +37,6 @@ pub(crate) struct WitnessNode {
     introduced: Introduced,
     stopping: AtomicBool,
     listener: Listener,
-}
-
-/// Makes this machine the witness node of the token's cluster.
-pub(crate) async fn join(config: &LocalConfig, token: &str) -> Result<Arc<WitnessNode>> {
-    let admitted = ask_to_join(config, token, false).await?;
-    if admitted.grant.node != WITNESS_NODE {
-        bail!(
-            "this token is for a node, but this csvd is running as a witness: use a token from `csvctl quorum \
-             set --node`, and evict {} ({})",
-            config.node,
-            admitted.grant.node
-        );
-    }
-    start(config, admitted.keep(config)?).await
 }
 
 /// Starts the witness node on what it has.

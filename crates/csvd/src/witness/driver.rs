@@ -14,9 +14,11 @@
 
 use super::effects::Running;
 use super::lun::{WitnessLun, is_witness};
-use crate::engine::Engine;
+use crate::consensus::transport::WitnessSlot;
+use crate::node::LocalNode;
 use crate::node::clock::boot_ms;
-use crate::san::scanner::NOT_SHARED;
+use crate::node::detector::FailureDetector;
+use crate::san::scanner;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::Witness as Config;
 use csv_cluster::quorum::VoterId as Voter;
@@ -66,7 +68,7 @@ pub(crate) enum Message {
 /// What the engine keeps of the thread.
 #[derive(Debug)]
 pub(crate) struct DiskWitness {
-    messages: Sender<Message>,
+    pub(super) messages: Sender<Message>,
     inbox: Mutex<Option<Receiver<Message>>>,
     /// The path is failed, by order of a test.
     failed: Arc<AtomicBool>,
@@ -125,24 +127,13 @@ impl DiskWitness {
         // Without the thread there is nobody who would have to know.
         let _ended = self.messages.send(Message::Look);
     }
-
-    /// Starts the thread, once.
-    pub(crate) fn start(engine: &Arc<Engine>) -> Result<()> {
-        let Some(inbox) = engine.disk_witness.inbox.lock().take() else { return Ok(()) };
-        let engine = engine.clone();
-        std::thread::Builder::new()
-            .name("witness".into())
-            .spawn(move || run(&engine, &inbox))
-            .context("cannot start a thread")?;
-        Ok(())
-    }
 }
 
 /// A witness LUN that was found, and the arbitration over it.
 pub(super) struct Seat {
     pub(super) lun: Arc<WitnessLun>,
     arbiter: Witness,
-    pub(super) messages: Sender<Message>,
+    pub(super) driver: Driver,
     pub(super) requests: BTreeMap<u64, oneshot::Sender<bool>>,
     pub(super) running: Running,
     next_request: u64,
@@ -156,11 +147,11 @@ pub(super) struct Seat {
 }
 
 impl Seat {
-    fn new(lun: Arc<WitnessLun>, messages: Sender<Message>, timing: Timing) -> Seat {
+    fn new(driver: Driver, lun: Arc<WitnessLun>, timing: Timing) -> Seat {
         Seat {
             arbiter: Witness::new(lun.key(), timing),
             lun,
-            messages,
+            driver,
             requests: BTreeMap::new(),
             running: Running::default(),
             next_request: 0,
@@ -172,19 +163,19 @@ impl Seat {
     }
 
     /// Gives the arbitration an input and carries out what it wants.
-    pub(super) fn feed(&mut self, engine: &Arc<Engine>, input: Input) {
+    pub(super) fn feed(&mut self, input: Input) {
         let mut effects: Vec<Effect> = Vec::new();
         self.arbiter.step(boot_ms(), input, &mut effects);
-        self.carry_out(engine, effects);
+        self.carry_out(effects);
     }
 
-    fn take(&mut self, engine: &Arc<Engine>, message: Message) {
+    fn take(&mut self, message: Message) {
         match message {
             Message::Done { op, outcome, storage } => {
                 if storage.is_some() {
                     self.running.storage = storage.map(|storage| *storage);
                 }
-                self.feed(engine, Input::Done { op, outcome });
+                self.feed(Input::Done { op, outcome });
                 // What nobody waited for any more.
                 self.running.storage = None;
             }
@@ -192,33 +183,33 @@ impl Seat {
                 self.next_request += 1;
                 let id = self.next_request;
                 self.requests.insert(id, answer);
-                self.feed(engine, Input::Request { id });
+                self.feed(Input::Request { id });
             }
             Message::VoterEnded { tenure, why }
                 if tenure == self.running.tenure && self.arbiter.serving() =>
             {
-                self.failed(engine, &format!("the witness's voter has stopped: {why}"));
+                self.failed(&format!("the witness's voter has stopped: {why}"));
             }
             Message::VoterEnded { .. } | Message::Look | Message::Stop(_) => {}
         }
     }
 
     /// The voter does not run although the LUN is held.
-    pub(super) fn failed(&mut self, engine: &Arc<Engine>, why: &str) {
-        engine.event("", "witness-failed", why.to_owned());
-        *engine.disk_witness.problem.lock() = Some(why.to_owned());
+    pub(super) fn failed(&mut self, why: &str) {
+        self.driver.node.event("", "witness-failed", why.to_owned());
+        *self.driver.shared.problem.lock() = Some(why.to_owned());
         self.not_before = Instant::now() + FAILED_PAUSE;
-        self.feed(engine, Input::Yield);
+        self.feed(Input::Yield);
     }
 
     /// A challenge came to nothing.
-    pub(super) fn lost(&mut self, engine: &Engine, reason: Reason) {
+    pub(super) fn lost(&mut self, reason: Reason) {
         self.not_before = self.not_before.max(Instant::now() + PAUSE);
         tracing::info!(%reason, "the disk witness was not acquired");
         let held = reason.is_held_elsewhere();
-        *engine.disk_witness.problem.lock() = (!held).then(|| reason.to_string());
+        *self.driver.shared.problem.lock() = (!held).then(|| reason.to_string());
         if !held && self.last_lost.as_ref() != Some(&reason) {
-            engine.event(
+            self.driver.node.event(
                 "",
                 "witness-failed",
                 format!("cannot acquire the disk witness on this node: {reason}"),
@@ -227,49 +218,50 @@ impl Seat {
         self.last_lost = Some(reason);
     }
 
-    fn tick(&mut self, engine: &Arc<Engine>) {
-        self.arbiter.set_timing(Timers::of(&engine.db.read()).witness);
-        self.feed(engine, Input::Tick);
+    fn tick(&mut self) {
+        self.arbiter.set_timing(Timers::of(&self.driver.node.db.read()).witness);
+        self.feed(Input::Tick);
         match self.arbiter.role() {
             RoleKind::Idle if Instant::now() >= self.not_before => {
-                let challenge = Duration::from_millis(engine.db.read().settings.witness_challenge_ms);
+                let challenge =
+                    Duration::from_millis(self.driver.node.db.read().settings.witness_challenge_ms);
                 let due = self.tried.elapsed() >= 2 * challenge;
-                match wants(engine) {
-                    Wants::Now => self.challenge(engine),
-                    Wants::Sometimes if due => self.challenge(engine),
+                match self.driver.wants() {
+                    Wants::Now => self.challenge(),
+                    Wants::Sometimes if due => self.challenge(),
                     Wants::Sometimes | Wants::Never => {}
                 }
             }
-            RoleKind::Challenger if self.tried.elapsed() >= PAUSE && wants(engine) == Wants::Now => {
+            RoleKind::Challenger if self.tried.elapsed() >= PAUSE && self.driver.wants() == Wants::Now => {
                 self.tried = Instant::now();
-                self.feed(engine, Input::Recheck);
+                self.feed(Input::Recheck);
             }
             RoleKind::Idle | RoleKind::Challenger => {}
-            RoleKind::Defender => self.defend(engine),
+            RoleKind::Defender => self.defend(),
         }
-        let voter = engine.consensus.witness.get();
+        let voter = self.driver.slot.get();
         if let Some(voter) = voter {
-            let _in_runtime = engine.runtime.enter();
+            let _in_runtime = self.driver.node.runtime.enter();
             voter.tend();
         }
     }
 
-    fn challenge(&mut self, engine: &Arc<Engine>) {
+    fn challenge(&mut self) {
         self.tried = Instant::now();
-        self.feed(engine, Input::Challenge);
+        self.feed(Input::Challenge);
     }
 
-    fn defend(&mut self, engine: &Arc<Engine>) {
+    fn defend(&mut self) {
         if self.arbiter.serving() {
-            *engine.disk_witness.problem.lock() = None;
+            *self.driver.shared.problem.lock() = None;
             self.last_lost = None;
         }
-        if engine.consensus.raft().metrics().has_quorum() {
+        if self.driver.raft.metrics().has_quorum() {
             self.useless = None;
         } else if self.useless.get_or_insert_with(Instant::now).elapsed() >= USELESS {
             self.useless = None;
             self.not_before = Instant::now() + USELESS;
-            self.feed(engine, Input::Yield);
+            self.feed(Input::Yield);
         }
     }
 }
@@ -282,116 +274,137 @@ enum Wants {
     Never,
 }
 
-/// Should this node try to take the witness?
-fn wants(engine: &Engine) -> Wants {
-    let metrics = engine.consensus.raft().metrics();
-    if !engine.db.read().nodes.contains_key(&engine.me()) {
-        return Wants::Never;
-    }
-    let now = |needed: bool| if needed { Wants::Now } else { Wants::Sometimes };
-    match metrics.role {
-        Role::Leader if !metrics.nodes.contains_key(&Voter::WITNESS.0) => Wants::Never,
-        Role::Leader => {
-            let acked = metrics.followers.get(&Voter::WITNESS.0).and_then(|witness| witness.ack_age_ms);
-            now(acked.is_none_or(|age| age > WITNESS_SILENT_MS))
-        }
-        Role::Follower | Role::Learner | Role::Candidate => {
-            now(metrics.leader_age_ms.is_none_or(|age| age > WITNESS_SILENT_MS))
-        }
-        Role::Stopped => Wants::Never,
-    }
+/// The thread that challenges for the LUN, and runs the voter while this node holds it.
+#[derive(Clone)]
+pub(crate) struct Driver {
+    pub(crate) node: LocalNode,
+    /// This node's own voter.
+    pub(crate) raft: csv_raft::Handle,
+    pub(crate) detector: Arc<FailureDetector>,
+    pub(crate) slot: WitnessSlot,
+    pub(crate) transport: Arc<dyn csv_raft::Transport>,
+    pub(crate) shared: Arc<DiskWitness>,
 }
 
-fn run(engine: &Arc<Engine>, inbox: &Receiver<Message>) {
-    let mut seat: Option<Seat> = None;
-    let mut look_at = Instant::now();
-    let mut tick_at = Instant::now();
-    loop {
-        if Instant::now() >= tick_at {
-            choose(engine, &mut seat, &mut look_at);
-            if let Some(seat) = &mut seat {
-                seat.tick(engine);
-            }
-            note_if_alone(engine, seat.as_ref());
-            let renew = Duration::from_millis(engine.db.read().settings.witness_renew_ms);
-            let tick = if seat.is_some() { (renew / 20).clamp(TICK_MIN, TICK_MAX) } else { FIND_EVERY };
-            tick_at = Instant::now() + tick;
+impl Driver {
+    pub(crate) fn start(self) -> Result<()> {
+        let Some(inbox) = self.shared.inbox.lock().take() else { return Ok(()) };
+        let thread = std::thread::Builder::new().name("witness".into());
+        thread.spawn(move || self.run(&inbox)).map(drop).context("cannot start a thread")
+    }
+
+    /// Should this node try to take the witness?
+    fn wants(&self) -> Wants {
+        let metrics = self.raft.metrics();
+        if !self.node.db.read().nodes.contains_key(&self.node.me()) {
+            return Wants::Never;
         }
-        match inbox.recv_timeout(tick_at.saturating_duration_since(Instant::now())) {
-            Ok(Message::Stop(done)) => {
-                leave(engine, &mut seat);
-                let _gone = done.send(());
-                return;
+        let now = |needed: bool| if needed { Wants::Now } else { Wants::Sometimes };
+        match metrics.role {
+            Role::Leader if !metrics.nodes.contains_key(&Voter::WITNESS.0) => Wants::Never,
+            Role::Leader => {
+                let acked = metrics.followers.get(&Voter::WITNESS.0).and_then(|witness| witness.ack_age_ms);
+                now(acked.is_none_or(|age| age > WITNESS_SILENT_MS))
             }
-            Ok(Message::Look) => tick_at = tick_at.min(Instant::now() + TICK_MAX),
-            Ok(message) => {
+            Role::Follower | Role::Learner | Role::Candidate => {
+                now(metrics.leader_age_ms.is_none_or(|age| age > WITNESS_SILENT_MS))
+            }
+            Role::Stopped => Wants::Never,
+        }
+    }
+
+    fn run(&self, inbox: &Receiver<Message>) {
+        let mut seat: Option<Seat> = None;
+        let mut look_at = Instant::now();
+        let mut tick_at = Instant::now();
+        loop {
+            if Instant::now() >= tick_at {
+                self.choose(&mut seat, &mut look_at);
                 if let Some(seat) = &mut seat {
-                    seat.take(engine, message);
+                    seat.tick();
                 }
+                self.note_if_alone(seat.as_ref());
+                let renew = Duration::from_millis(self.node.db.read().settings.witness_renew_ms);
+                let tick = if seat.is_some() { (renew / 20).clamp(TICK_MIN, TICK_MAX) } else { FIND_EVERY };
+                tick_at = Instant::now() + tick;
             }
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => return,
+            match inbox.recv_timeout(tick_at.saturating_duration_since(Instant::now())) {
+                Ok(Message::Stop(done)) => {
+                    self.leave(&mut seat);
+                    let _gone = done.send(());
+                    return;
+                }
+                Ok(Message::Look) => tick_at = tick_at.min(Instant::now() + TICK_MAX),
+                Ok(message) => {
+                    if let Some(seat) = &mut seat {
+                        seat.take(message);
+                    }
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
         }
     }
-}
 
-fn note_if_alone(engine: &Engine, seat: Option<&Seat>) {
-    let others = Vec::from_iter(engine.db.read().nodes.keys().copied().filter(|node| *node != engine.me()));
-    let is_alone = seat.is_some_and(|seat| seat.arbiter.role() != RoleKind::Idle)
-        && !others.into_iter().any(|node| engine.detector.hears(node));
-    let mut since = engine.disk_witness.alone_since.lock();
-    *since = is_alone.then(|| since.unwrap_or_else(Instant::now));
-}
-
-fn leave(engine: &Arc<Engine>, seat: &mut Option<Seat>) {
-    *engine.disk_witness.lun.lock() = None;
-    if let Some(mut seat) = seat.take() {
-        seat.feed(engine, Input::Yield);
-        seat.end(engine);
+    fn note_if_alone(&self, seat: Option<&Seat>) {
+        let others =
+            Vec::from_iter(self.node.db.read().nodes.keys().copied().filter(|node| *node != self.node.me()));
+        let is_alone = seat.is_some_and(|seat| seat.arbiter.role() != RoleKind::Idle)
+            && !others.into_iter().any(|node| self.detector.hears(node));
+        let mut since = self.shared.alone_since.lock();
+        *since = is_alone.then(|| since.unwrap_or_else(Instant::now));
     }
-}
 
-/// Goes with the database: another witness, another LUN, or none.
-fn choose(engine: &Arc<Engine>, seat: &mut Option<Seat>, look_at: &mut Instant) {
-    let (config, timing) = {
-        let db = engine.db.read();
-        (db.quorum.witness.clone(), Timers::of(&db).witness)
-    };
-    let Config::Disk { name, lun_id, device } = config else {
-        // It goes on until its vote is gone: the others may still need it for that.
-        let member = engine.consensus.raft().metrics().nodes.contains_key(&Voter::WITNESS.0);
-        if seat.is_some() && !member {
-            leave(engine, seat);
+    fn leave(&self, seat: &mut Option<Seat>) {
+        *self.shared.lun.lock() = None;
+        if let Some(mut seat) = seat.take() {
+            seat.feed(Input::Yield);
+            seat.end();
         }
-        *engine.disk_witness.problem.lock() = None;
-        return;
-    };
-    if seat.as_ref().is_some_and(|seat| seat.lun.id() == lun_id) {
-        return;
     }
-    leave(engine, seat);
-    if Instant::now() < *look_at {
-        return;
-    }
-    *look_at = Instant::now() + FIND_EVERY;
-    match find(&engine.config, &name, lun_id, Path::new(&device)) {
-        Ok((device, header)) if header.cluster_id == engine.identity.cluster_id => {
-            let failed = engine.disk_witness.failed.clone();
-            let lun = Arc::new(WitnessLun::new(device, header, engine.me(), failed));
-            *engine.disk_witness.lun.lock() = Some(lun.clone());
-            *engine.disk_witness.problem.lock() = None;
-            *seat = Some(Seat::new(lun, engine.disk_witness.messages.clone(), timing));
-        }
-        Ok((device, _)) => note(engine, format!("{} is a witness of another cluster", device.display())),
-        Err(error) => note(engine, format!("{error:#}")),
-    }
-}
 
-fn note(engine: &Engine, why: String) {
-    let mut problem = engine.disk_witness.problem.lock();
-    if problem.as_ref() != Some(&why) {
-        engine.event("", "witness-failed", why.clone());
-        *problem = Some(why);
+    /// Goes with the database: another witness, another LUN, or none.
+    fn choose(&self, seat: &mut Option<Seat>, look_at: &mut Instant) {
+        let (config, timing) = {
+            let db = self.node.db.read();
+            (db.quorum.witness.clone(), Timers::of(&db).witness)
+        };
+        let Config::Disk { name, lun_id, device } = config else {
+            // It goes on until its vote is gone: the others may still need it for that.
+            let member = self.raft.metrics().nodes.contains_key(&Voter::WITNESS.0);
+            if seat.is_some() && !member {
+                self.leave(seat);
+            }
+            *self.shared.problem.lock() = None;
+            return;
+        };
+        if seat.as_ref().is_some_and(|seat| seat.lun.id() == lun_id) {
+            return;
+        }
+        self.leave(seat);
+        if Instant::now() < *look_at {
+            return;
+        }
+        *look_at = Instant::now() + FIND_EVERY;
+        match find(&self.node.config, &name, lun_id, Path::new(&device)) {
+            Ok((device, header)) if header.cluster_id == self.node.identity.cluster_id => {
+                let failed = self.shared.failed.clone();
+                let lun = Arc::new(WitnessLun::new(device, header, self.node.me(), failed));
+                *self.shared.lun.lock() = Some(lun.clone());
+                *self.shared.problem.lock() = None;
+                *seat = Some(Seat::new(self.clone(), lun, timing));
+            }
+            Ok((device, _)) => self.note(format!("{} is a witness of another cluster", device.display())),
+            Err(error) => self.note(format!("{error:#}")),
+        }
+    }
+
+    fn note(&self, why: String) {
+        let mut problem = self.shared.problem.lock();
+        if problem.as_ref() != Some(&why) {
+            self.node.event("", "witness-failed", why.clone());
+            *problem = Some(why);
+        }
     }
 }
 
@@ -415,11 +428,7 @@ pub(crate) fn find(
         bail!("the configuration of this node names no device for the disk witness {name}");
     }
     let mut devices = vec![made_at.to_owned()];
-    let mut disks: Vec<String> = std::fs::read_dir("/sys/block")
-        .context("cannot list the disks")?
-        .filter_map(|entry| Some(entry.ok()?.file_name().to_string_lossy().into_owned()))
-        .filter(|disk| !NOT_SHARED.iter().any(|prefix| disk.starts_with(prefix)))
-        .collect();
+    let mut disks = scanner::shareable_disks().context("cannot list the disks")?;
     // Multipath devices go before their paths.
     disks.sort_by_key(|disk| !disk.starts_with("dm-"));
     devices.extend(disks.into_iter().map(|disk| Path::new("/dev").join(disk)));
