@@ -2,7 +2,7 @@
 
 use crate::daemon::Daemon;
 use crate::engine::Engine;
-use crate::engine::groups::outside;
+use crate::groups::service;
 use crate::node::proposer::Failed;
 use crate::requests::{self, BadProperties};
 use crate::server::Server;
@@ -91,7 +91,7 @@ impl Backend for Node {
     }
 
     fn view(&self) -> Result<GroupView> {
-        Ok(outside::group_view(&*self.engine()?))
+        Ok(service::group_view(&*self.engine()?))
     }
 
     fn cluster(&self, request: ClusterRequest) -> Result<serde_json::Value> {

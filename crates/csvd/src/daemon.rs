@@ -1,8 +1,8 @@
 //! What the daemon is at one moment: a node of a cluster, with its engine, or a machine that waits to become one.
 
 use crate::consensus::forced_start;
-use crate::engine::groups::end_hosts_of_a_former_life;
 use crate::engine::{Engine, backup, lifecycle, stop};
+use crate::groups::service::stop_previous_hosts;
 use crate::network::trust::WITNESS_NODE;
 use crate::node::clock::unix_ms;
 use crate::node::events::Events;
@@ -98,7 +98,7 @@ impl Daemon {
         tracing::error!("{text}");
         self.event("cluster-not-started", text.clone());
         // Resources and a csvfs of an earlier csvd: nobody would tell them when this node is given up.
-        end_hosts_of_a_former_life(&self.config.run_dir);
+        stop_previous_hosts(&self.config.run_dir);
         end_leftovers(&self.config.run_dir);
         *self.broken.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
     }
@@ -257,7 +257,7 @@ impl Daemon {
             self.set(None);
         }
         // The new life has another number and another key: nothing of the former one may use them.
-        end_hosts_of_a_former_life(&self.config.run_dir);
+        stop_previous_hosts(&self.config.run_dir);
         end_leftovers(&self.config.run_dir);
         let settled = lifecycle::settle(&self.config, self.events.clone(), &admitted);
         match self.runtime.block_on(settled) {

@@ -2,8 +2,8 @@
 
 use crate::canonical;
 use crate::daemon::Daemon;
-use crate::engine::groups::{outside, properties};
 use crate::engine::{Engine, backup, check, open_files, witness_admission};
+use crate::groups::{properties, service};
 use crate::node::proposer::Failed;
 use crate::node::rpc::AskNode;
 use crate::san::scanner::{self, LunScanner};
@@ -60,7 +60,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::Db(ask) => reply(ask, |_| Ok(engine()?.db.read().without_secrets())),
         Is::Command(ask) => reply(ask, |ask| order(daemon, *ask.command)),
         Is::Rehearse(ask) => reply(ask, |ask| rehearse(daemon, *ask.command)),
-        Is::ResourceTypes(ask) => reply(ask, |ask| outside::resource_types(&*engine()?, ask.kind.as_deref())),
+        Is::ResourceTypes(ask) => reply(ask, |ask| service::resource_types(&*engine()?, ask.kind.as_deref())),
         Is::CatchUp(ask) => {
             reply(ask, |_| daemon.block_on(engine()?.consensus.see_all(LIMIT)).map_err(anyhow::Error::msg))
         }
@@ -72,17 +72,15 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         }
         Is::History(ask) => reply(ask, |ask| history(daemon, ask)),
         Is::Networks(ask) => reply(ask, |_| Ok(engine()?.routes.status())),
-        Is::BalanceDryRun(ask) => reply(ask, |_| Ok(outside::balance_dry_run(&*engine()?))),
+        Is::BalanceDryRun(ask) => reply(ask, |_| Ok(service::balance_dry_run(&*engine()?))),
         Is::Control(ask) => reply(ask, |ask| {
-            daemon.block_on(outside::control_resource(&engine()?, &ask.resource, ask.verb, ask.arguments))
+            daemon.block_on(service::control_resource(&engine()?, &ask.resource, ask.verb, ask.arguments))
         }),
         Is::MoveProgress(ask) => {
-            reply(ask, |ask| daemon.block_on(outside::move_progress(&engine()?, &ask.group)))
+            reply(ask, |ask| daemon.block_on(service::move_progress(&engine()?, &ask.group)))
         }
-        Is::GiveUpMove(ask) => {
-            reply(ask, |ask| daemon.block_on(outside::give_up_move(&engine()?, ask.group)))
-        }
-        Is::Line(ask) => reply(ask, |ask| daemon.block_on(outside::use_line(&engine()?, ask.node, ask.step))),
+        Is::GiveUpMove(ask) => reply(ask, |ask| daemon.block_on(service::cancel_move(&engine()?, ask.group))),
+        Is::Line(ask) => reply(ask, |ask| daemon.block_on(service::use_line(&engine()?, ask.node, ask.step))),
         Is::MakeDiskWitness(ask) => reply(ask, |ask| {
             daemon.block_on(engine()?.witness_setup.make_disk_witness(ask.device, ask.name, ask.force))
         }),

@@ -4,8 +4,8 @@
 //! not answer in time is a fact, not an error.
 
 use super::Engine;
-use super::groups::{migrate, outside};
 use super::lifecycle::VERSION;
+use crate::groups::{migrate, service};
 use crate::network::trust;
 use crate::node::clock::unix_ms;
 use crate::node::rpc::AskNode;
@@ -135,7 +135,7 @@ pub(crate) async fn check_cluster(engine: &Arc<Engine>) -> ClusterFacts {
 }
 
 fn lacks(engine: &Engine) -> BTreeMap<String, BTreeMap<String, Vec<String>>> {
-    let (view, mut all) = (outside::group_view(engine), BTreeMap::new());
+    let (view, mut all) = (service::group_view(engine), BTreeMap::new());
     let db = engine.db.read();
     for (node, report) in view.reports.iter().filter(|(_, report)| report.fit.is_some()) {
         let lacks: &mut BTreeMap<String, Vec<String>> = all.entry(db.node_name(*node)).or_default();

@@ -16,10 +16,10 @@
 mod absent;
 pub(crate) mod backup;
 pub(crate) mod check;
-pub(crate) mod groups;
 pub(crate) mod handler;
 mod history;
 pub(crate) mod lifecycle;
+pub(crate) mod load;
 pub(crate) mod local;
 pub(crate) mod manager;
 pub(crate) mod open_files;
@@ -30,6 +30,7 @@ pub(crate) mod witness_admission;
 
 use crate::consensus::Consensus;
 use crate::consensus::transport::Net;
+use crate::groups::Groups;
 use crate::network::address_book::AddressBook;
 use crate::network::listener::{self, Listener};
 use crate::network::own_address::{AddressAdvice, AddressWatch};
@@ -59,7 +60,6 @@ use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};
 use csv_net::{Peers, PeersOptions, Secrets, ServerOptions};
 use csv_types::NodeId;
 use csv_types::config::LocalConfig;
-use groups::Groups;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};

@@ -4,7 +4,7 @@ use super::hosts::Hosts;
 use super::incoming::Incoming;
 use super::needs::{Needs, has_same_files};
 use super::spec::{node_info, resources_of, spec_of};
-use super::{Asker, Doing, Local, News, Told, What, checkpoints};
+use super::{CallKind, Caller, GroupCall, Message, Observed, Request, checkpoints};
 use crate::engine::Engine;
 use crate::node::clock::{boot_ms, unix_ms};
 use csv_cluster::db::{EventKind, Group, GroupState};
@@ -25,13 +25,13 @@ use tokio::sync::watch;
 /// Between two extensions of the lease.
 const LEASE_EVERY: Duration = Duration::from_millis(500);
 /// Messages that are taken before it is looked at the rest again.
-const NEWS_AT_ONCE: usize = 256;
+const MESSAGES_PER_ROUND: usize = 256;
 /// Between two tries to catch up.
 const CATCH_UP_EVERY: Duration = Duration::from_secs(1);
 
 /// A group that this node owns, or did.
 #[derive(Debug)]
-pub(super) struct Driven {
+pub(super) struct OwnedGroup {
     pub(super) local: LocalGroup,
     /// What it was given last.
     pub(super) config: Option<Config>,
@@ -41,7 +41,7 @@ pub(super) struct Driven {
     pub(super) leaving: Option<u64>,
 }
 
-impl Driven {
+impl OwnedGroup {
     /// The waits that must hold before `config` is handed in: a resource that is new or names other files needs a lookup first.
     fn waits_before(&self, config: &Config) -> Waits {
         let mut waits = self.local.waits().clone();
@@ -64,7 +64,7 @@ impl Driven {
 
 /// How this node stands.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Standing {
+enum Membership {
     /// Not known yet: nothing is begun and nothing ended.
     Starting,
     /// In, by the database as it is here.
@@ -76,11 +76,11 @@ enum Standing {
 /// See the module.
 pub(super) struct Driver {
     pub(super) engine: Arc<Engine>,
-    heard: Receiver<News>,
+    heard: Receiver<Message>,
     changes: watch::Receiver<u64>,
     pub(super) hosts: Hosts,
     pub(super) node: NodeInfo,
-    pub(super) driven: BTreeMap<String, Driven>,
+    pub(super) driven: BTreeMap<String, OwnedGroup>,
     pub(super) incoming: BTreeMap<String, Incoming>,
     pub(super) leftovers: Leftovers,
     pub(super) paused: PausedGuests,
@@ -88,10 +88,10 @@ pub(super) struct Driver {
     pub(super) interrupted: BTreeSet<String>,
     needs: Needs,
     /// For groups, in order; fed one after the other.
-    pending: VecDeque<(Local, Input)>,
+    pending: VecDeque<(GroupCall, Input)>,
     /// Going online that waits for files to be put in place.
-    restoring: Vec<(Local, String)>,
-    standing: Standing,
+    restoring: Vec<(GroupCall, String)>,
+    membership: Membership,
     /// The database here has all that was decided before this node was back in contact.
     caught_up: bool,
     catching_up: Option<Instant>,
@@ -107,7 +107,7 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    pub(super) fn new(engine: Arc<Engine>, heard: Receiver<News>) -> Driver {
+    pub(super) fn new(engine: Arc<Engine>, heard: Receiver<Message>) -> Driver {
         let program = std::env::current_exe().unwrap_or_default().with_file_name("csv-rhs");
         let hosts = Hosts::new(program, engine.config.run_dir.clone(), engine.groups.news.clone());
         Driver {
@@ -123,7 +123,7 @@ impl Driver {
             needs: Needs::default(),
             pending: VecDeque::new(),
             restoring: Vec::new(),
-            standing: Standing::Starting,
+            membership: Membership::Starting,
             caught_up: false,
             catching_up: None,
             stale: true,
@@ -146,7 +146,7 @@ impl Driver {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            for _ in 0..NEWS_AT_ONCE {
+            for _ in 0..MESSAGES_PER_ROUND {
                 let Ok(news) = self.heard.try_recv() else { break };
                 self.take(news);
             }
@@ -167,12 +167,12 @@ impl Driver {
     }
 
     fn look(&mut self) {
-        let standing = self.see_standing();
-        if self.changes.has_changed().unwrap_or(false) || standing != self.standing {
+        let membership = self.membership_now();
+        if self.changes.has_changed().unwrap_or(false) || membership != self.membership {
             self.changes.mark_unchanged();
             self.stale = true;
         }
-        if let (Standing::Starting | Standing::In, Standing::Out(why)) = (&self.standing, &standing)
+        if let (Membership::Starting | Membership::In, Membership::Out(why)) = (&self.membership, &membership)
             && !self.finishing
         {
             self.pause_guests();
@@ -181,10 +181,10 @@ impl Driver {
         if self.stale {
             self.review_paused();
         }
-        if self.leased.is_none_or(|at| at.elapsed() >= LEASE_EVERY) || standing != self.standing {
-            self.extend_leases(&standing);
+        if self.leased.is_none_or(|at| at.elapsed() >= LEASE_EVERY) || membership != self.membership {
+            self.extend_leases(&membership);
         }
-        self.standing = standing;
+        self.membership = membership;
         // First, so that a failure is judged with the outage that caused it.
         self.follow_volumes();
         self.feed_pending();
@@ -194,7 +194,7 @@ impl Driver {
             self.follow_volumes();
         }
         self.tick();
-        if self.standing == Standing::In && self.knows_what_is_driven() && !self.finishing {
+        if self.membership == Membership::In && self.knows_what_is_driven() && !self.finishing {
             self.replace_outdated_host();
         }
         self.hosts.cancel_abandoned();
@@ -206,17 +206,17 @@ impl Driver {
         self.publish();
     }
 
-    fn see_standing(&self) -> Standing {
+    fn membership_now(&self) -> Membership {
         if self.engine.quorum.is_starting() {
-            return Standing::Starting;
+            return Membership::Starting;
         }
         if let Some(why) = self.engine.quorum.cut_off() {
-            return Standing::Out(why);
+            return Membership::Out(why);
         }
         if self.engine.is_up() {
-            Standing::In
+            Membership::In
         } else {
-            Standing::Out("the cluster has declared this node down".into())
+            Membership::Out("the cluster has declared this node down".into())
         }
     }
 
@@ -227,84 +227,86 @@ impl Driver {
         last.map_or(0, |at_ms| (at_ms + limit_ms).saturating_sub(self.engine.quorum.now_ms()))
     }
 
-    fn extend_leases(&mut self, standing: &Standing) {
+    fn extend_leases(&mut self, membership: &Membership) {
         self.leased = Some(Instant::now());
-        match standing {
-            Standing::In => self.hosts.lease(self.lease_ms()),
-            Standing::Starting | Standing::Out(_) => self.hosts.ping(),
+        match membership {
+            Membership::In => self.hosts.lease(self.lease_ms()),
+            Membership::Starting | Membership::Out(_) => self.hosts.ping(),
         }
         for id in self.hosts.silent() {
             self.lose(id, "it is not responding");
         }
     }
 
-    fn take(&mut self, news: News) {
+    fn take(&mut self, news: Message) {
         match news {
-            News::Wake => {}
-            News::Host { id, event } if self.hosts.knows(id) => match event {
+            Message::Wake => {}
+            Message::Host { id, event } if self.hosts.knows(id) => match event {
                 HostEvent::Said(said) => self.hear(id, said),
                 HostEvent::Gone { why } => self.lose(id, &why),
             },
-            News::Host { .. } => {}
-            News::HostUp { id, result } => self.hosts.came_up(id, result),
-            News::Ask { what: What::Call { resource, entry }, reply } if self.paused.contains(&resource) => {
+            Message::Host { .. } => {}
+            Message::HostUp { id, result } => self.hosts.came_up(id, result),
+            Message::Ask { what: Request::Call { resource, entry }, reply }
+                if self.paused.contains(&resource) =>
+            {
                 self.ask_paused(&resource, entry, reply)
             }
-            News::Ask { what, reply } => self.ask(what, reply),
-            News::Expect { reply, .. } if self.finishing => {
+            Message::Ask { what, reply } => self.ask(what, reply),
+            Message::Expect { reply, .. } if self.finishing => {
                 let _gone = reply.send(Err("this node is stopping".to_owned()));
             }
-            News::Expect { group, generation, paused, reply } => {
+            Message::Expect { group, generation, paused, reply } => {
                 self.expect(group, generation, paused, reply);
             }
             // A later step would start something between the cleanup's terminate and its close, and nothing would end that.
-            News::Prepare { group, generation, reply, .. } if !self.expects(&group, generation) => {
+            Message::Prepare { group, generation, reply, .. } if !self.expects(&group, generation) => {
                 let _gone = reply.send(Err(format!("the move of group {group} was cancelled")));
             }
-            News::Prepare { what, reply, .. } => self.ask(what, reply),
-            News::Unexpect { group, generation } => self.unexpect(&group, generation),
-            News::CaughtUp(done) => {
-                self.caught_up = done && self.standing == Standing::In;
+            Message::Prepare { what, reply, .. } => self.ask(what, reply),
+            Message::CancelExpect { group, generation } => self.cancel_expect(&group, generation),
+            Message::CaughtUp(done) => {
+                self.caught_up = done && self.membership == Membership::In;
                 self.stale = true;
             }
-            News::Restored { group, generation, call, result } => {
-                self.restored(&Local { group, generation, call }, result);
+            Message::Restored { group, generation, call, result } => {
+                self.restored(&GroupCall { group, generation, call }, result);
             }
-            News::Saved { group, generation, input } => {
-                self.pending.push_back((Local { group, generation, call: 0 }, *input));
+            Message::Saved { group, generation, input } => {
+                self.pending.push_back((GroupCall { group, generation, call: 0 }, *input));
             }
-            News::MoveEnded { group, generation, failed_target } => {
+            Message::MoveEnded { group, generation, failed_target } => {
                 self.move_ended(&group, generation, failed_target)
             }
-            News::Finish => {
+            Message::Finish => {
                 self.finishing = true;
                 self.paused = PausedGuests::default();
                 self.stale = true;
             }
-            News::Stop(why) => self.stop_all(&why),
+            Message::Stop(why) => self.stop_all(&why),
         }
-        self.answer_failed();
+        self.answer_failed_calls();
     }
 
-    fn ask(&mut self, what: What, reply: super::Reply) {
-        if self.standing != Standing::In {
+    fn ask(&mut self, what: Request, reply: super::Reply) {
+        if self.membership != Membership::In {
             let _gone = reply.send(Err("this node is currently not in the cluster".to_owned()));
             return;
         }
         match what {
-            What::Open { spec, own_host } => {
+            Request::Open { spec, own_host } => {
                 let lease_ms = self.lease_ms();
-                self.hosts.open(*spec, false, own_host, lease_ms, &self.node, Asker::Outside(reply));
+                self.hosts.open(*spec, false, own_host, lease_ms, &self.node, Caller::External(reply));
             }
-            What::Call { resource, entry } => self.hosts.call(&resource, entry, Asker::Outside(reply)),
+            Request::Call { resource, entry } => self.hosts.call(&resource, entry, Caller::External(reply)),
         }
     }
 
     /// Takes what the database says over.
     fn reconcile(&mut self) {
-        match self.standing.clone() {
-            Standing::Starting => {}
-            Standing::Out(why) => {
+        match self.membership.clone() {
+            Membership::Starting => {}
+            Membership::Out(why) => {
                 self.caught_up = false;
                 if self.finishing {
                     self.incoming.clear();
@@ -313,8 +315,8 @@ impl Driver {
                 self.check_incoming();
                 self.stop_all(&why);
             }
-            Standing::In if !self.caught_up => self.catch_up(),
-            Standing::In => self.follow_database(),
+            Membership::In if !self.caught_up => self.catch_up(),
+            Membership::In => self.follow_database(),
         }
     }
 
@@ -327,7 +329,7 @@ impl Driver {
         let engine = self.engine.clone();
         self.engine.runtime.spawn(async move {
             let done = engine.proposer.catch_up().await;
-            let _full = engine.groups.news.try_send(News::CaughtUp(done));
+            let _full = engine.groups.news.try_send(Message::CaughtUp(done));
         });
     }
 
@@ -360,7 +362,7 @@ impl Driver {
         if self.finishing {
             self.incoming.clear();
             // A guest that is being sent is taken back first, or it would be ended on both nodes.
-            self.call_moves_off();
+            self.cancel_moves();
             let names: Vec<String> =
                 self.driven.keys().filter(|name| !self.migrating.contains(*name)).cloned().collect();
             names.iter().for_each(|name| self.feed(name, Input::Release));
@@ -375,7 +377,7 @@ impl Driver {
                 continue;
             }
             let generation = config.group.generation;
-            let driven = self.driven.entry(name.clone()).or_insert_with(|| Driven {
+            let driven = self.driven.entry(name.clone()).or_insert_with(|| OwnedGroup {
                 local: LocalGroup::new(generation),
                 config: None,
                 stopped: false,
@@ -391,7 +393,7 @@ impl Driver {
                 self.driven.entry(name.clone()).and_modify(|driven| driven.config = Some(config.clone()));
                 self.feed(&name, Input::Config(Box::new(config)));
             }
-            self.give_away(&name);
+            self.begin_release(&name);
         }
     }
 
@@ -451,7 +453,7 @@ impl Driver {
 
     fn tick(&mut self) {
         let now_ms = Self::now().now_ms;
-        let due = |driven: &Driven| driven.local.next_deadline().is_some_and(|at_ms| at_ms <= now_ms);
+        let due = |driven: &OwnedGroup| driven.local.next_deadline().is_some_and(|at_ms| at_ms <= now_ms);
         let names: Vec<String> =
             self.driven.iter().filter(|(_, driven)| due(driven)).map(|(name, _)| name.clone()).collect();
         for name in names {
@@ -465,7 +467,7 @@ impl Driver {
     /// Groups that have nothing here any more, as it should be.
     fn drop_ended(&mut self) {
         let finishing = self.finishing;
-        let ended = |driven: &Driven| {
+        let ended = |driven: &OwnedGroup| {
             let asked = driven.stopped && driven.local.is_quiet();
             // One that was stopped before it was told of its resources has begun nothing.
             asked || (driven.stopped && driven.config.is_none()) || (finishing && driven.local.release_done())
@@ -484,7 +486,7 @@ impl Driver {
         for effect in effects {
             self.carry_out(name, generation, effect);
         }
-        self.answer_failed();
+        self.answer_failed_calls();
     }
 
     /// Inputs that came about while others were carried out. A group's failures make it wait, so that comes to an end.
@@ -496,35 +498,35 @@ impl Driver {
         }
     }
 
-    pub(super) fn later(&mut self, to: &Local, input: Input) {
+    pub(super) fn later(&mut self, to: &GroupCall, input: Input) {
         self.pending.push_back((to.clone(), input));
     }
 
     fn carry_out(&mut self, name: &str, generation: u64, effect: Effect) {
-        let local = |call| Local { group: name.to_owned(), generation, call };
-        let entry = |entry: Entry, doing: Doing, call| (entry, Asker::Local(local(call), doing));
+        let local = |call| GroupCall { group: name.to_owned(), generation, call };
+        let entry = |entry: Entry, doing: CallKind, call| (entry, Caller::Group(local(call), doing));
         match effect {
             Effect::Open { resource, call, adopt, own_host } => {
                 self.open(&local(call), &resource, adopt, own_host);
             }
             Effect::Online { resource, call } => self.bring_online(local(call), resource),
             Effect::Offline { resource, call } => {
-                let (entry, asker) = entry(Entry::Offline, Doing::Offline, call);
-                self.hosts.call(&resource, entry, asker);
+                let (entry, caller) = entry(Entry::Offline, CallKind::Offline, call);
+                self.hosts.call(&resource, entry, caller);
             }
             Effect::Terminate { resource, call } => {
                 self.restoring.retain(|(waits, of)| !(waits.group == name && *of == resource));
-                let (entry, asker) = entry(Entry::Terminate, Doing::Terminate, call);
-                self.hosts.call(&resource, entry, asker);
+                let (entry, caller) = entry(Entry::Terminate, CallKind::Terminate, call);
+                self.hosts.call(&resource, entry, caller);
             }
             Effect::Close { resource, call } => {
-                self.hosts.close(&resource, Asker::Local(local(call), Doing::Close));
+                self.hosts.close(&resource, Caller::Group(local(call), CallKind::Close));
             }
             Effect::Cancel { call, .. } => {
                 let of = local(call);
                 self.restoring.retain(|(waits, _)| *waits != of);
-                self.hosts.cancel(|asker| {
-                    matches!(asker, Asker::Local(local, _) | Asker::Arrival(local, _) if *local == of)
+                self.hosts.cancel(|caller| {
+                    matches!(caller, Caller::Group(local, _) | Caller::Arrival(local, _) if *local == of)
                 });
             }
             Effect::Polls { resource, on } => self.hosts.polls(&resource, on),
@@ -532,7 +534,7 @@ impl Driver {
         }
     }
 
-    fn open(&mut self, local: &Local, resource: &str, adopt: bool, own_host: bool) {
+    fn open(&mut self, local: &GroupCall, resource: &str, adopt: bool, own_host: bool) {
         let spec = {
             let db = self.engine.db.read();
             let config = self.driven.get(&local.group).and_then(|driven| driven.config.as_ref());
@@ -552,24 +554,24 @@ impl Driver {
         };
         self.leftovers.spare(resource);
         self.paused.release(resource);
-        if self.standing == Standing::In && adopt && self.interrupted.remove(resource) {
+        if self.membership == Membership::In && adopt && self.interrupted.remove(resource) {
             self.driven.entry(local.group.clone()).and_modify(|driven| driven.local.lease_expired(resource));
         }
         let lease_ms = self.lease_ms();
         let arrives = if adopt { self.arrives(&local.group, resource) } else { None };
         let adopt = adopt && arrives.is_none();
-        let asker = match arrives {
-            Some(step) => Asker::Arrival(local.clone(), step),
-            None if adopt => Asker::Local(local.clone(), Doing::Adopt),
-            None => Asker::Local(local.clone(), Doing::Open),
+        let caller = match arrives {
+            Some(step) => Caller::Arrival(local.clone(), step),
+            None if adopt => Caller::Group(local.clone(), CallKind::Adopt),
+            None => Caller::Group(local.clone(), CallKind::Open),
         };
-        self.hosts.open(spec, adopt, own_host, lease_ms, &self.node, asker);
+        self.hosts.open(spec, adopt, own_host, lease_ms, &self.node, caller);
     }
 
     /// Files that follow the resource come first.
-    fn bring_online(&mut self, local: Local, resource: String) {
+    fn bring_online(&mut self, local: GroupCall, resource: String) {
         match Some(self.files(&local.group, &resource)).filter(|files| !files.is_empty()) {
-            None => self.hosts.call(&resource, Entry::Online, Asker::Local(local, Doing::Online)),
+            None => self.hosts.call(&resource, Entry::Online, Caller::Group(local, CallKind::Online)),
             Some(files) => {
                 checkpoints::restore(&self.engine, &local, files);
                 self.restoring.push((local, resource));
@@ -577,11 +579,11 @@ impl Driver {
         }
     }
 
-    fn restored(&mut self, local: &Local, result: Result<(), String>) {
+    fn restored(&mut self, local: &GroupCall, result: Result<(), String>) {
         let Some(at) = self.restoring.iter().position(|(waits, _)| waits == local) else { return };
         let (local, resource) = self.restoring.remove(at);
         match result {
-            Ok(()) => self.hosts.call(&resource, Entry::Online, Asker::Local(local, Doing::Online)),
+            Ok(()) => self.hosts.call(&resource, Entry::Online, Caller::Group(local, CallKind::Online)),
             Err(why) => {
                 let outcome = Outcome::Failed { why, retry: true, elsewhere: true };
                 let call = local.call;
@@ -595,13 +597,13 @@ impl Driver {
     }
 
     fn publish(&mut self) {
-        let told: BTreeMap<String, Told> = self
+        let told: BTreeMap<String, Observed> = self
             .driven
             .iter()
             .filter(|(_, driven)| !driven.stopped && driven.config.is_some())
             .map(|(name, driven)| {
                 let local = &driven.local;
-                let told = Told {
+                let told = Observed {
                     generation: local.generation(),
                     state: local.state(),
                     resources: local.statuses(),
@@ -620,7 +622,7 @@ impl Driver {
         if news {
             groups.tell.notify_one();
         }
-        let looked = self.standing != Standing::Starting && self.leftovers.all_found();
+        let looked = self.membership != Membership::Starting && self.leftovers.all_found();
         let halted = looked && self.driven.is_empty() && !self.anything_left();
         groups.halted.store(halted, Ordering::Release);
         let quiet = halted && self.incoming.is_empty() && self.hosts.open_resources().next().is_none();
@@ -634,10 +636,10 @@ impl Driver {
 
     /// May what nobody drives be ended: is it known what is driven?
     pub(super) fn knows_what_is_driven(&self) -> bool {
-        match self.standing {
-            Standing::Starting => false,
-            Standing::In => self.caught_up && !self.stale,
-            Standing::Out(_) => true,
+        match self.membership {
+            Membership::Starting => false,
+            Membership::In => self.caught_up && !self.stale,
+            Membership::Out(_) => true,
         }
     }
 }

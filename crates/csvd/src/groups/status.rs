@@ -3,7 +3,7 @@
 //! Compared, not queued: whatever is not in the database yet is proposed; what was proposed a moment ago is given time to
 //! arrive. Refusals need nothing: the group has another owner by then, and the driver sees that.
 
-use super::Told;
+use super::Observed;
 use crate::engine::Engine;
 use csv_cluster::db::{Command, Group, GroupState, ResourceState, ResourceStatus};
 use csv_types::NodeId;
@@ -18,7 +18,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 const BATCH: usize = 32;
 
 /// What was proposed last, of one group.
-type Sent = BTreeMap<String, (Told, Instant)>;
+type Sent = BTreeMap<String, (Observed, Instant)>;
 
 /// The loop.
 pub(super) async fn tell_groups(engine: Arc<Engine>) {
@@ -35,7 +35,7 @@ pub(super) async fn tell_groups(engine: Arc<Engine>) {
     }
 }
 
-async fn tell_group(engine: &Engine, name: &str, told: Told, sent: &mut Sent) {
+async fn tell_group(engine: &Engine, name: &str, told: Observed, sent: &mut Sent) {
     if sent.get(name).is_some_and(|(last, at)| *last == told && at.elapsed() < AGAIN) {
         return;
     }
@@ -72,7 +72,7 @@ async fn tell_group(engine: &Engine, name: &str, told: Told, sent: &mut Sent) {
 fn status_commands(
     node: NodeId,
     group: &Group,
-    told: &Told,
+    told: &Observed,
     news: BTreeMap<String, ResourceStatus>,
 ) -> Vec<Command> {
     let moving = matches!(group.state, GroupState::Releasing { .. });
@@ -108,7 +108,7 @@ mod tests {
     fn a_group_changes_its_state_in_one_command_with_its_last_resources() {
         let group = Group { state: GroupState::Pending, ..Group::new("g", GroupPolicy::default(), 0) };
         let sent = |state, count: usize| {
-            let told = Told { generation: 1, state, resources: BTreeMap::new(), released: false };
+            let told = Observed { generation: 1, state, resources: BTreeMap::new(), released: false };
             let news = (0..count).map(|number| (number.to_string(), ResourceStatus::default())).collect();
             Vec::from_iter(status_commands(NodeId(1), &group, &told, news).into_iter().map(|command| {
                 let Command::GroupStatus { state, resources, .. } = command else { panic!("{command:?}") };

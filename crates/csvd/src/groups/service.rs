@@ -74,7 +74,7 @@ pub(crate) async fn control_resource(
 }
 
 /// See `request::GiveUpMove`.
-pub(crate) async fn give_up_move(engine: &Arc<Engine>, name: String) -> Result<()> {
+pub(crate) async fn cancel_move(engine: &Arc<Engine>, name: String) -> Result<()> {
     let owner = engine.db.read().groups.get(&name).and_then(|group| group.owner);
     let Some(owner) = owner else { return Ok(()) };
     migrate::ask_about_groups(engine, owner, GroupRequest::GiveUp { name }, ASK_LIMIT)
@@ -111,7 +111,7 @@ pub(crate) async fn move_progress(engine: &Arc<Engine>, group: &str) -> Result<O
 
 /// Ends every resource host of this machine's former life, with what it has online. Before a new life begins under another name
 /// or number: nobody would tell those hosts when they must end.
-pub(crate) fn end_hosts_of_a_former_life(run_dir: &Path) {
+pub(crate) fn stop_previous_hosts(run_dir: &Path) {
     let nobody = NodeInfo {
         cluster: String::new(),
         cluster_id: String::new(),

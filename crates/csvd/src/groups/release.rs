@@ -8,7 +8,7 @@
 //! The engine waits before it repeats a failed live move to the same node.
 
 use super::driver::Driver;
-use super::{Asker, migrate};
+use super::{Caller, migrate};
 use csv_cluster::db::{Command, EventKind, GroupState, MoveCause, MoveKind, ResourceState};
 use csv_cluster::groups::local::{Config, Input};
 use csv_node_tools::groups::MoveProgress;
@@ -34,7 +34,7 @@ fn machines(config: &Config) -> Result<Vec<String>, String> {
 
 impl Driver {
     /// Begins what the database wants, once per order.
-    pub(super) fn give_away(&mut self, name: &str) {
+    pub(super) fn begin_release(&mut self, name: &str) {
         let Some(driven) = self.driven.get(name) else { return };
         let Some(config) = driven.config.clone() else { return };
         let GroupState::Releasing { to, how, cause, .. } = config.group.state.clone() else {
@@ -116,7 +116,7 @@ impl Driver {
             for machine in machines {
                 let (verb, arguments) = ("save".to_owned(), json!({}));
                 // In the queue before going offline; where it cannot be saved it is shut down.
-                self.hosts.call(&machine.name, Entry::Control { verb, arguments }, Asker::Nobody);
+                self.hosts.call(&machine.name, Entry::Control { verb, arguments }, Caller::Nobody);
             }
         }
         self.feed(&config.group.name, Input::Release);
@@ -126,7 +126,7 @@ impl Driver {
     fn keep_off(&mut self, vm: &str) {
         let ((reply, answer), engine, name) = (oneshot::channel(), self.engine.clone(), vm.to_owned());
         let status = Entry::Control { verb: csv_api_server::guest::STATUS.to_owned(), arguments: json!({}) };
-        self.hosts.call(vm, status, Asker::Outside(reply));
+        self.hosts.call(vm, status, Caller::External(reply));
         self.engine.runtime.spawn(async move {
             if answer.await.is_ok_and(|status| status.is_ok_and(|status| status["status"] == "off")) {
                 let _starts_again = engine.proposer.insist(Command::ResourceOffline { name }, AGAIN).await;
@@ -134,8 +134,11 @@ impl Driver {
         });
     }
 
-    pub(super) fn call_moves_off(&self) {
-        self.engine.groups.given_up.send_modify(|groups| groups.extend(self.migrating.iter().cloned()));
+    pub(super) fn cancel_moves(&self) {
+        self.engine
+            .groups
+            .cancelled_moves
+            .send_modify(|groups| groups.extend(self.migrating.iter().cloned()));
     }
 
     pub(super) fn move_ended(&mut self, group: &str, generation: u64, failed_target: Option<NodeId>) {

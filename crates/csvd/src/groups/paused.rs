@@ -1,7 +1,7 @@
 //! Carries out the decisions of [`csv_cluster::groups::paused`].
 
 use super::driver::Driver;
-use super::{Asker, Reply};
+use super::{Caller, Reply};
 use csv_cluster::db::EventKind;
 use csv_resource_host::protocol::{Entry, Outcome, PAUSE_VERB};
 use serde_json::json;
@@ -11,7 +11,7 @@ impl Driver {
     /// Takes the guests out of their groups, which are about to be stopped.
     pub(super) fn pause_guests(&mut self) {
         // A transfer would wait for the paused QEMU, and the guest's resumption for the transfer.
-        self.call_moves_off();
+        self.cancel_moves();
         let me = self.engine.me();
         let running: BTreeSet<String> =
             self.hosts.open_resources().filter(|name| !self.is_incoming(name)).cloned().collect();
@@ -32,7 +32,7 @@ impl Driver {
             }
             self.leftovers.spare(&resource);
             let entry = Entry::Control { verb: PAUSE_VERB.to_owned(), arguments: json!(generation) };
-            self.hosts.call(&resource, entry, Asker::Pause);
+            self.hosts.call(&resource, entry, Caller::Pause);
         }
     }
 
@@ -69,7 +69,7 @@ impl Driver {
             self.stale = true;
             let _gone = reply.send(Ok(json!({})));
         } else {
-            self.hosts.call(resource, entry, Asker::Outside(reply));
+            self.hosts.call(resource, entry, Caller::External(reply));
         }
     }
 }

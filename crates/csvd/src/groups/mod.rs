@@ -20,31 +20,29 @@
 //! * **Volumes.** A resource starts only when the volumes that hold its files are available here (`needs`).
 //! * This node takes a new incarnation only when nothing of any group runs ([`Groups::is_quiet`]).
 
-mod agents;
 mod availability;
 mod checkpoints;
 mod clients;
 mod driver;
 mod fit;
-mod hear;
+mod guest_agents;
+mod host_events;
 mod hosts;
 mod incoming;
 mod leftovers;
 mod lines;
-pub(crate) mod load;
-pub(super) mod migrate;
+pub(crate) mod migrate;
 mod needs;
-mod others_files;
-pub(crate) mod outside;
 mod paused;
 pub(crate) mod properties;
 mod release;
+pub(crate) mod service;
 mod spec;
-mod tell;
+mod status;
+mod tickle;
+mod user_files;
 
-pub(crate) use outside::end_hosts_of_a_former_life;
-
-use super::Engine;
+use crate::engine::Engine;
 use anyhow::{Context, Result};
 use csv_cluster::groups::local::Input;
 use csv_node_tools::groups::MoveProgress;
@@ -62,7 +60,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 
 /// Messages to the driver that wait.
-const NEWS: usize = 8192;
+const MESSAGES_MAX: usize = 8192;
 /// For what belongs to no group that is driven here. A node that has not found its cluster cannot tell that there is nothing.
 const REST_LIMIT: Duration = Duration::from_secs(30);
 /// For everything to be ended at once, when good order took too long.
@@ -73,7 +71,7 @@ type Reply = oneshot::Sender<Result<Value, String>>;
 
 /// What the driver hears.
 #[derive(Debug)]
-enum News {
+enum Message {
     /// Something may have changed.
     Wake,
     /// A resource host says something.
@@ -81,7 +79,7 @@ enum News {
     /// A host was started, or could not be.
     HostUp { id: HostId, result: Result<Arc<Host>, String> },
     /// Something is asked of a resource.
-    Ask { what: What, reply: Reply },
+    Ask { what: Request, reply: Reply },
     /// A group is about to arrive here, under the generation after this one.
     Expect {
         group: String,
@@ -91,9 +89,9 @@ enum News {
         reply: Reply,
     },
     /// A step of the preparation for that group, which is refused once the group is no longer expected.
-    Prepare { group: String, generation: u64, what: What, reply: Reply },
+    Prepare { group: String, generation: u64, what: Request, reply: Reply },
     /// It does not arrive.
-    Unexpect { group: String, generation: u64 },
+    CancelExpect { group: String, generation: u64 },
     /// The database has all that was decided before it was asked.
     CaughtUp(bool),
     /// Files of a resource were put in place, or could not be.
@@ -108,9 +106,9 @@ enum News {
     Stop(String),
 }
 
-/// See [`News::Ask`].
+/// See [`Message::Ask`].
 #[derive(Debug)]
-enum What {
+enum Request {
     /// Opens it.
     Open { spec: Box<Spec>, own_host: bool },
     /// Calls an entry point.
@@ -119,7 +117,7 @@ enum What {
 
 /// A call of the owner's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Local {
+struct GroupCall {
     group: String,
     generation: u64,
     call: u64,
@@ -127,7 +125,7 @@ struct Local {
 
 /// What a call is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Doing {
+enum CallKind {
     Open,
     Adopt,
     Online,
@@ -138,24 +136,24 @@ enum Doing {
 
 /// Who asked something of a host.
 #[derive(Debug)]
-enum Asker {
+enum Caller {
     /// A group.
-    Local(Local, Doing),
+    Group(GroupCall, CallKind),
     /// A group that has arrived here running: its resource is opened, then waited for, then looked after.
-    Arrival(Local, incoming::Step),
+    Arrival(GroupCall, incoming::Step),
     /// Nobody: it is ended.
     Leftover(csv_cluster::groups::leftovers::Step),
     /// The driver, for a guest that it holds.
     Pause,
     /// Somebody outside.
-    Outside(Reply),
+    External(Reply),
     /// Nobody waits.
     Nobody,
 }
 
 /// What the teller brings into the database.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Told {
+struct Observed {
     generation: u64,
     state: csv_cluster::db::GroupState,
     resources: BTreeMap<String, csv_cluster::db::ResourceStatus>,
@@ -166,10 +164,10 @@ struct Told {
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Groups {
-    news: SyncSender<News>,
+    news: SyncSender<Message>,
     /// Until the driver has it.
-    heard: Mutex<Option<Receiver<News>>>,
-    told: Mutex<BTreeMap<String, Told>>,
+    heard: Mutex<Option<Receiver<Message>>>,
+    told: Mutex<BTreeMap<String, Observed>>,
     tell: Notify,
     /// Nothing of any group is left here.
     quiet: watch::Sender<bool>,
@@ -190,17 +188,17 @@ pub(crate) struct Groups {
     /// What moves while it runs, by group.
     moving: Mutex<BTreeMap<String, MoveProgress>>,
     /// Groups among those whose move an administrator has cancelled.
-    given_up: watch::Sender<BTreeSet<String>>,
+    cancelled_moves: watch::Sender<BTreeSet<String>>,
     lines: Arc<lines::Lines>,
     /// Held from reading the passwords of a file server until they are stored.
     saving: tokio::sync::Mutex<()>,
     /// How busy this machine is.
-    pub(crate) load: load::Load,
+    pub(crate) load: crate::engine::load::Load,
 }
 
 impl Groups {
     pub(crate) fn new() -> Groups {
-        let (news, heard) = sync_channel(NEWS);
+        let (news, heard) = sync_channel(MESSAGES_MAX);
         Groups {
             news,
             heard: Mutex::new(Some(heard)),
@@ -216,10 +214,10 @@ impl Groups {
             driving: watch::Sender::new(false),
             waiting: Mutex::default(),
             moving: Mutex::default(),
-            given_up: watch::Sender::default(),
+            cancelled_moves: watch::Sender::default(),
             lines: Arc::default(),
             saving: tokio::sync::Mutex::default(),
-            load: load::Load::default(),
+            load: crate::engine::load::Load::default(),
         }
     }
 
@@ -231,29 +229,29 @@ impl Groups {
             .name("groups".to_owned())
             .spawn(move || driver::Driver::new(driven, heard).run())
             .context("cannot start a thread")?;
-        tokio::spawn(tell::tell_groups(engine.clone()));
+        tokio::spawn(status::tell_groups(engine.clone()));
         tokio::spawn(follow_groups(engine.clone()));
         tokio::spawn(checkpoints::keep_checkpoints(engine.clone()));
-        tokio::spawn(load::watch_load(engine.clone()));
+        tokio::spawn(crate::engine::load::watch_load(engine.clone()));
         tokio::spawn(fit::watch(engine.clone()));
-        tokio::spawn(agents::watch(engine.clone()));
+        tokio::spawn(guest_agents::watch(engine.clone()));
         clients::watch(engine);
         Ok(())
     }
 
     /// The driver looks again. When its queue is full it does so anyhow.
     pub(crate) fn wake(&self) {
-        let _full = self.news.try_send(News::Wake);
+        let _full = self.news.try_send(Message::Wake);
     }
 
-    fn send(&self, news: News) -> Result<(), String> {
+    fn send(&self, news: Message) -> Result<(), String> {
         self.news
             .try_send(news)
             .map_err(|_| "csvd is too busy with resource operations; try again".to_owned())
     }
 
     /// Sends a request to the driver, and waits for its reply.
-    async fn ask(&self, request: impl FnOnce(Reply) -> News, limit: Duration) -> Result<Value, String> {
+    async fn ask(&self, request: impl FnOnce(Reply) -> Message, limit: Duration) -> Result<Value, String> {
         let (reply, answer) = oneshot::channel();
         self.send(request(reply))?;
         answered(answer, limit).await
@@ -271,8 +269,8 @@ impl Groups {
             return Err(format!("the verb \"{verb}\" is reserved for the cluster; use \"pause\""));
         }
         let entry = Entry::Control { verb: verb.to_owned(), arguments };
-        let what = What::Call { resource: resource.to_owned(), entry };
-        self.ask(|reply| News::Ask { what, reply }, limit).await
+        let what = Request::Call { resource: resource.to_owned(), entry };
+        self.ask(|reply| Message::Ask { what, reply }, limit).await
     }
 
     /// Is nothing of any group left on this node, apart from paused guests?
@@ -299,15 +297,15 @@ impl Groups {
     pub(crate) async fn stop_all(&self, limit: Duration) {
         let (mut quiet, mut driving) = (self.quiet.subscribe(), self.driving.subscribe());
         self.finishing.store(true, Ordering::Release);
-        if self.send(News::Finish).is_err() {
+        if self.send(Message::Finish).is_err() {
             return;
         }
         let released = tokio::time::timeout(limit, driving.wait_for(|driving| !*driving)).await.is_ok();
         let orderly =
             released && tokio::time::timeout(REST_LIMIT, quiet.wait_for(|quiet| *quiet)).await.is_ok();
         if !orderly {
-            let _sent =
-                self.send(News::Stop("csvd is stopping, and taking resources offline timed out".to_owned()));
+            let _sent = self
+                .send(Message::Stop("csvd is stopping, and taking resources offline timed out".to_owned()));
             let _in_time = tokio::time::timeout(STOP_LIMIT, quiet.wait_for(|quiet| *quiet)).await;
         }
     }

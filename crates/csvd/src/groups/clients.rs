@@ -4,10 +4,10 @@
 //! other nodes who is connected, and the next owner sends each of those clients a [tickle]. The lists are kept in
 //! memory only. A lost or stale one does no harm beyond a client that waits for its own timeout.
 
+use super::tickle;
 use crate::engine::Engine;
 use crate::node::rpc::AskNode;
 use crate::san::sock_diag;
-use crate::tickle;
 use csv_cluster::db::{Resource, ResourceState};
 use csv_node_tools::check::NodeRequest;
 use parking_lot::Mutex;

@@ -6,7 +6,7 @@
 //! A host that does not read, or whose connection ends, is killed; what its resources manage goes on, and the next host
 //! is started only when the former's process is gone, so that two never look after the same thing.
 
-use super::{Asker, News};
+use super::{Caller, Message};
 use crate::node::clock::boot_ms;
 use csv_resource_host::api::{NodeInfo, Spec};
 use csv_resource_host::client::{ClientError, Host, HostEvent};
@@ -55,7 +55,7 @@ enum State {
 pub(super) struct Call {
     pub(super) host: HostId,
     pub(super) resource: String,
-    pub(super) asker: Asker,
+    pub(super) caller: Caller,
     opens: bool,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Call {
 #[derive(Debug)]
 pub(super) struct Failed {
     pub(super) resource: String,
-    pub(super) asker: Asker,
+    pub(super) caller: Caller,
     pub(super) why: String,
 }
 
@@ -84,7 +84,7 @@ pub(super) struct Lost {
 pub(super) struct Hosts {
     program: PathBuf,
     run_dir: PathBuf,
-    news: SyncSender<News>,
+    news: SyncSender<Message>,
     links: BTreeMap<HostId, Link>,
     /// Where a resource is open, or about to be.
     places: BTreeMap<String, HostId>,
@@ -110,7 +110,7 @@ pub(super) struct Hosts {
 }
 
 impl Hosts {
-    pub(super) fn new(program: PathBuf, run_dir: PathBuf, news: SyncSender<News>) -> Hosts {
+    pub(super) fn new(program: PathBuf, run_dir: PathBuf, news: SyncSender<Message>) -> Hosts {
         Hosts {
             program,
             run_dir,
@@ -184,7 +184,7 @@ impl Hosts {
     fn hears(&self, id: HostId) -> csv_resource_host::client::OnEvent {
         let news = self.news.clone();
         // Waits while the driver has much to do: the host then waits too.
-        Box::new(move |event: HostEvent| drop(news.send(News::Host { id, event })))
+        Box::new(move |event: HostEvent| drop(news.send(Message::Host { id, event })))
     }
 
     /// A host was started, or could not be.
@@ -228,7 +228,7 @@ impl Hosts {
         let Some(lost) = self.remove(id) else { return };
         for call in lost.calls {
             let why = format!("its resource host could not be started: {why}");
-            self.failed.push_back(Failed { resource: call.resource, asker: call.asker, why });
+            self.failed.push_back(Failed { resource: call.resource, caller: call.caller, why });
         }
     }
 
@@ -251,7 +251,7 @@ impl Hosts {
             }
             let started = Host::start(&program, &run_dir, &name, node, hears);
             let result = started.map(Arc::new).map_err(|error| error.to_string());
-            drop(news.send(News::HostUp { id, result }));
+            drop(news.send(Message::HostUp { id, result }));
         };
         if let Err(error) = std::thread::Builder::new().name("rhs-start".to_owned()).spawn(start) {
             tracing::error!(%error, "cannot start a thread");
@@ -333,9 +333,9 @@ impl Hosts {
         self.links.contains_key(&id)
     }
 
-    fn number_call(&mut self, host: HostId, resource: &str, asker: Asker, opens: bool) -> u64 {
+    fn number_call(&mut self, host: HostId, resource: &str, caller: Caller, opens: bool) -> u64 {
         self.last_call += 1;
-        self.calls.insert(self.last_call, Call { host, resource: resource.to_owned(), asker, opens });
+        self.calls.insert(self.last_call, Call { host, resource: resource.to_owned(), caller, opens });
         self.last_call
     }
 
@@ -347,7 +347,7 @@ impl Hosts {
         own: bool,
         lease_ms: u64,
         node: &NodeInfo,
-        asker: Asker,
+        caller: Caller,
     ) {
         let own = own || self.scatters();
         let place = self.places.get(&spec.name).copied().filter(|id| self.links.contains_key(id));
@@ -369,35 +369,36 @@ impl Hosts {
             }
         };
         self.places.insert(spec.name.clone(), id);
-        let call = self.number_call(id, &spec.name, asker, true);
+        let call = self.number_call(id, &spec.name, caller, true);
         self.say(id, ToHost::Open { call, spec: Box::new(spec), adopt });
     }
 
     /// Calls an entry point.
-    pub(super) fn call(&mut self, resource: &str, entry: Entry, asker: Asker) {
+    pub(super) fn call(&mut self, resource: &str, entry: Entry, caller: Caller) {
         let Some(id) = self.places.get(resource).copied() else {
             let why = format!("resource {resource} is not open in any resource host on this node");
-            self.failed.push_back(Failed { resource: resource.to_owned(), asker, why });
+            self.failed.push_back(Failed { resource: resource.to_owned(), caller, why });
             return;
         };
-        let call = self.number_call(id, resource, asker, false);
+        let call = self.number_call(id, resource, caller, false);
         self.say(id, ToHost::Call { call, name: resource.to_owned(), entry });
     }
 
     /// Forgets a resource.
-    pub(super) fn close(&mut self, resource: &str, asker: Asker) {
+    pub(super) fn close(&mut self, resource: &str, caller: Caller) {
         let Some(id) = self.places.get(resource).copied() else {
             let why = "it is not open".to_owned();
-            self.failed.push_back(Failed { resource: resource.to_owned(), asker, why });
+            self.failed.push_back(Failed { resource: resource.to_owned(), caller, why });
             return;
         };
-        let call = self.number_call(id, resource, asker, false);
+        let call = self.number_call(id, resource, caller, false);
         self.say(id, ToHost::Close { call, name: resource.to_owned() });
     }
 
     /// Nobody waits any more for the call of that asker.
-    pub(super) fn cancel(&mut self, is_it: impl Fn(&Asker) -> bool) {
-        let found = self.calls.iter().find(|(_, call)| is_it(&call.asker)).map(|(call, of)| (*call, of.host));
+    pub(super) fn cancel(&mut self, is_it: impl Fn(&Caller) -> bool) {
+        let found =
+            self.calls.iter().find(|(_, call)| is_it(&call.caller)).map(|(call, of)| (*call, of.host));
         if let Some((call, host)) = found {
             self.say(host, ToHost::Cancel { call });
         }
@@ -405,7 +406,7 @@ impl Hosts {
 
     /// Whoever asked from outside and does not wait any more: the resource need not go on.
     pub(super) fn cancel_abandoned(&mut self) {
-        let abandoned = |call: &Call| matches!(&call.asker, Asker::Outside(reply) if reply.is_closed());
+        let abandoned = |call: &Call| matches!(&call.caller, Caller::External(reply) if reply.is_closed());
         let found: Vec<(u64, HostId)> = self
             .calls
             .iter()
@@ -414,7 +415,7 @@ impl Hosts {
             .collect();
         for (number, host) in found {
             if let Some(call) = self.calls.get_mut(&number) {
-                call.asker = Asker::Nobody;
+                call.caller = Caller::Nobody;
             }
             self.say(host, ToHost::Cancel { call: number });
         }
@@ -442,7 +443,7 @@ impl Hosts {
     }
 
     /// Who waits for that call?
-    pub(super) fn asker(&self, call: u64) -> Option<&Call> {
+    pub(super) fn caller(&self, call: u64) -> Option<&Call> {
         self.calls.get(&call)
     }
 

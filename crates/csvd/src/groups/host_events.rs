@@ -1,8 +1,8 @@
 //! What hosts say, and that they say nothing more, goes to the groups.
 
-use super::driver::{Driven, Driver};
+use super::driver::{Driver, OwnedGroup};
 use super::hosts::{self, Call, HostId, Lost};
-use super::{Asker, Doing, Local, checkpoints};
+use super::{CallKind, Caller, GroupCall, checkpoints};
 use csv_cluster::db::EventKind;
 use csv_cluster::groups::local::{Input, Outcome};
 use csv_resource_host::api::EventLevel;
@@ -11,20 +11,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl Driver {
     /// Calls that failed before anybody heard of them.
-    pub(super) fn answer_failed(&mut self) {
+    pub(super) fn answer_failed_calls(&mut self) {
         while let Some(failed) = self.hosts.failed.pop_front() {
-            match failed.asker {
+            match failed.caller {
                 // It should be open, and is not: it is opened again. (Nothing is left to be closed.)
-                Asker::Local(local, Doing::Online | Doing::Offline | Doing::Terminate) => {
+                Caller::Group(local, CallKind::Online | CallKind::Offline | CallKind::Terminate) => {
                     let resources = vec![failed.resource];
                     self.later(&local, Input::HostGone { resources, why: failed.why, culprit: None });
                 }
-                asker @ (Asker::Local(..)
-                | Asker::Arrival(..)
-                | Asker::Leftover(_)
-                | Asker::Outside(_)
-                | Asker::Pause
-                | Asker::Nobody) => self.answered(&failed.resource, asker, hosts::failed(failed.why)),
+                caller @ (Caller::Group(..)
+                | Caller::Arrival(..)
+                | Caller::Leftover(_)
+                | Caller::External(_)
+                | Caller::Pause
+                | Caller::Nobody) => self.answered(&failed.resource, caller, hosts::failed(failed.why)),
             }
         }
     }
@@ -40,8 +40,8 @@ impl Driver {
                 }
             }
             FromHost::Answer { call, outcome, .. } => {
-                if let Some(Call { resource, asker, .. }) = self.hosts.answered(call, &outcome) {
-                    self.answered(&resource, asker, outcome);
+                if let Some(Call { resource, caller, .. }) = self.hosts.answered(call, &outcome) {
+                    self.answered(&resource, caller, outcome);
                 }
             }
             FromHost::Progress { call, name, text } => self.progress(call, name, text),
@@ -58,30 +58,36 @@ impl Driver {
         }
     }
 
-    fn answered(&mut self, resource: &str, asker: Asker, outcome: protocol::Outcome) {
-        match asker {
-            Asker::Local(local, doing) => self.answer_local(&local, resource, doing, outcome),
-            Asker::Arrival(local, step) => self.arrival(local, resource, step, outcome),
-            Asker::Leftover(step) => self.leftover_answered(resource, step, &outcome),
-            Asker::Outside(reply) => {
+    fn answered(&mut self, resource: &str, caller: Caller, outcome: protocol::Outcome) {
+        match caller {
+            Caller::Group(local, doing) => self.answer_local(&local, resource, doing, outcome),
+            Caller::Arrival(local, step) => self.arrival(local, resource, step, outcome),
+            Caller::Leftover(step) => self.leftover_answered(resource, step, &outcome),
+            Caller::External(reply) => {
                 let _gone = reply.send(match outcome {
                     protocol::Outcome::Done(value) => Ok(value),
                     protocol::Outcome::Failed { why, .. } => Err(why),
                 });
             }
-            Asker::Pause => self.pause_answered(resource, &outcome),
-            Asker::Nobody => {}
+            Caller::Pause => self.pause_answered(resource, &outcome),
+            Caller::Nobody => {}
         }
     }
 
-    fn answer_local(&mut self, local: &Local, resource: &str, doing: Doing, outcome: protocol::Outcome) {
+    fn answer_local(
+        &mut self,
+        local: &GroupCall,
+        resource: &str,
+        doing: CallKind,
+        outcome: protocol::Outcome,
+    ) {
         let call = local.call;
         let name = resource.to_owned();
-        if doing == Doing::Close {
+        if doing == CallKind::Close {
             self.hosts.left(resource);
         }
         let input = match (doing, outcome) {
-            (Doing::Adopt, protocol::Outcome::Done(value)) => {
+            (CallKind::Adopt, protocol::Outcome::Done(value)) => {
                 let found: Found = serde_json::from_value(value).unwrap_or_else(|error| Found {
                     online: false,
                     why: format!("cannot parse the reply from its resource host: {error}"),
@@ -97,7 +103,7 @@ impl Driver {
                 Input::Answer { resource: name, call, outcome }
             }
         };
-        if doing == Doing::Offline && self.saves(local, resource) {
+        if doing == CallKind::Offline && self.saves(local, resource) {
             let files = self.files(&local.group, resource);
             return checkpoints::save_before(&self.engine, local, resource, files, input);
         }
@@ -111,19 +117,19 @@ impl Driver {
             .map_or_else(Vec::new, |of| checkpoints::of_resource(&self.engine, &self.engine.db.read(), of))
     }
 
-    fn saves(&self, local: &Local, resource: &str) -> bool {
+    fn saves(&self, local: &GroupCall, resource: &str) -> bool {
         let owned = self.driven.get(&local.group).is_some_and(|driven| !driven.stopped);
         owned && !self.files(&local.group, resource).is_empty()
     }
 
     fn progress(&mut self, call: u64, resource: String, text: String) {
-        match self.hosts.asker(call).map(|call| &call.asker) {
-            Some(Asker::Local(local, _)) => {
+        match self.hosts.caller(call).map(|call| &call.caller) {
+            Some(Caller::Group(local, _)) => {
                 let (local, call) = (local.clone(), local.call);
                 self.later(&local, Input::Progress { resource, call, text });
             }
-            Some(Asker::Outside(_)) => self.move_progress(&resource, text),
-            Some(Asker::Arrival(..) | Asker::Leftover(_) | Asker::Pause | Asker::Nobody) | None => {}
+            Some(Caller::External(_)) => self.move_progress(&resource, text),
+            Some(Caller::Arrival(..) | Caller::Leftover(_) | Caller::Pause | Caller::Nobody) | None => {}
         }
     }
 
@@ -135,7 +141,7 @@ impl Driver {
 
     /// The group that has the resource in its list.
     fn group_of(&self, resource: &str) -> Option<(String, u64)> {
-        let has = |driven: &Driven| {
+        let has = |driven: &OwnedGroup| {
             driven.config.as_ref().is_some_and(|config| config.resources.contains_key(resource))
         };
         let found = self.driven.iter().find(|(_, driven)| has(driven));
@@ -145,7 +151,7 @@ impl Driver {
     fn failed(&mut self, resource: &str, why: String) {
         if let Some((group, generation)) = self.group_of(resource) {
             let input = Input::Failed { resource: resource.to_owned(), why };
-            self.later(&Local { group, generation, call: 0 }, input);
+            self.later(&GroupCall { group, generation, call: 0 }, input);
         }
     }
 
@@ -162,11 +168,11 @@ impl Driver {
             of_host.iter().for_each(|resource| driven.local.lease_expired(resource));
         }
         let why = "its resource host stopped it because csvd did not renew its lease in time";
-        self.tell_gone(&of_host, why, None, false, &[]);
+        self.report_host_gone(&of_host, why, None, false, &[]);
     }
 
     /// Tells all groups that have something among these that nothing is known of it any more, but those that were told.
-    fn tell_gone(
+    fn report_host_gone(
         &mut self,
         resources: &BTreeSet<String>,
         why: &str,
@@ -186,7 +192,7 @@ impl Driver {
             }
             let input =
                 Input::HostGone { resources, why: why.to_owned(), culprit: culprit.map(str::to_owned) };
-            self.later(&Local { group, generation, call: 0 }, input);
+            self.later(&GroupCall { group, generation, call: 0 }, input);
         }
     }
 
@@ -208,7 +214,7 @@ impl Driver {
             self.event(lost.culprit.as_deref().unwrap_or(""), EventKind::ResourceHostEnded, text);
         }
         self.forget_calls(&lost, why);
-        self.tell_gone(&lost.resources, why, lost.culprit.as_deref(), true, &[]);
+        self.report_host_gone(&lost.resources, why, lost.culprit.as_deref(), true, &[]);
     }
 
     /// Replaces a host of an earlier release, which would not know the types, properties and verbs of the next feature level. This
@@ -229,7 +235,7 @@ impl Driver {
         let Some(lost) = outdated.and_then(|id| self.hosts.remove(id)) else { return };
         let why = "it was replaced by the installed version";
         self.forget_calls(&lost, why);
-        self.tell_gone(&lost.resources, why, None, true, &[]);
+        self.report_host_gone(&lost.resources, why, None, true, &[]);
     }
 
     /// Those of groups are told in one word with the rest.
@@ -262,9 +268,9 @@ impl Driver {
                 |name: &&String| self.driven.get(group).is_some_and(|driven| driven.local.has(name.as_str()));
             let resources = neighbours.iter().filter(of_group).cloned().collect();
             let input = Input::Hung { resource: stuck.name.clone(), resources, why: why.clone() };
-            self.later(&Local { group: group.clone(), generation: *generation, call: 0 }, input);
+            self.later(&GroupCall { group: group.clone(), generation: *generation, call: 0 }, input);
         }
         let why = format!("its resource host was killed because resource {} hung in it", stuck.name);
-        self.tell_gone(&neighbours, &why, Some(&stuck.name), true, &hanging);
+        self.report_host_gone(&neighbours, &why, Some(&stuck.name), true, &hanging);
     }
 }

@@ -11,8 +11,8 @@
 //! A file is replaced as a whole, with owner and permissions. One that was removed is not removed elsewhere. One that is too
 //! long is told once, and stays as it is in the database. A setting stays as it is on a node that the resource has left.
 
-use super::others_files::Place;
-use super::{Local, News};
+use super::user_files::Place;
+use super::{GroupCall, Message};
 use crate::engine::Engine;
 use crate::node::proposer::Failed;
 use csv_cluster::db::{
@@ -47,7 +47,7 @@ const SETTING_BYTES_MAX: usize = 4096;
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Seen {
     /// It cannot be saved, and that was told.
-    Told,
+    Reported,
     /// Device, inode, size, and when it was changed.
     File(u64, u64, u64, i64, i64),
     /// The setting.
@@ -83,9 +83,9 @@ pub(super) fn of_resource(engine: &Engine, db: &ClusterDb, resource: &Resource) 
 }
 
 /// Puts files in place, in a thread; the driver hears how it went.
-pub(super) fn restore(engine: &Arc<Engine>, local: &Local, files: Vec<Checkpoint>) {
+pub(super) fn restore(engine: &Arc<Engine>, local: &GroupCall, files: Vec<Checkpoint>) {
     let engine = engine.clone();
-    let Local { group, generation, call } = local.clone();
+    let GroupCall { group, generation, call } = local.clone();
     engine.runtime.clone().spawn_blocking(move || {
         let result = files.iter().try_for_each(|Checkpoint { key, path, is_of_server }| {
             // The shares of a group start side by side, and the first one's server must keep the files that it has opened.
@@ -100,7 +100,7 @@ pub(super) fn restore(engine: &Arc<Engine>, local: &Local, files: Vec<Checkpoint
             kept.map_or(Ok(()), |kept| restore_one(path, &kept, engine.me()))
         });
         // With a full queue the resource's own time-out tells.
-        let _full = engine.groups.news.try_send(News::Restored { group, generation, call, result });
+        let _full = engine.groups.news.try_send(Message::Restored { group, generation, call, result });
     });
 }
 
@@ -208,13 +208,13 @@ fn look_file(path: &Path, seen: Option<&Seen>, me: NodeId) -> Result<Option<(See
 /// Saves files that have changed since they were saved, then hands the input in.
 pub(super) fn save_before(
     engine: &Arc<Engine>,
-    local: &Local,
+    local: &GroupCall,
     resource: &str,
     files: Vec<Checkpoint>,
     input: Input,
 ) {
     let (engine, resource) = (engine.clone(), resource.to_owned());
-    let Local { group, generation, .. } = local.clone();
+    let GroupCall { group, generation, .. } = local.clone();
     engine.runtime.clone().spawn(async move {
         let owner = Ownership { group: group.clone(), generation, node: engine.me() };
         let (mut seen, until) = (BTreeMap::new(), tokio::time::Instant::now() + SAVE_LIMIT);
@@ -230,7 +230,7 @@ pub(super) fn save_before(
             tokio::time::sleep(SAVE_AGAIN).await;
         }
         // With a full queue the resource's own time-out tells.
-        let _full = engine.groups.news.try_send(News::Saved { group, generation, input: Box::new(input) });
+        let _full = engine.groups.news.try_send(Message::Saved { group, generation, input: Box::new(input) });
     });
 }
 
@@ -339,7 +339,7 @@ async fn save_files(
                 Err(Failed::Unknown(why) | Failed::NoLeader(why)) => left = Err(why),
             },
             Ok(Err(why)) => {
-                if seen.insert(name, Seen::Told) != Some(Seen::Told) {
+                if seen.insert(name, Seen::Reported) != Some(Seen::Reported) {
                     engine.event(resource, "resource-warning", format!("resource {resource}: {why}"));
                 }
             }

@@ -1,6 +1,6 @@
 //! Ends what is on this node and belongs to nobody here, as [`csv_cluster::groups::leftovers`] says.
 
-use super::Asker;
+use super::Caller;
 use super::driver::Driver;
 use super::spec::{resources_of, spec_of};
 use csv_cluster::db::EventKind;
@@ -55,8 +55,8 @@ impl Driver {
     fn ask_leftover(&mut self, resource: &str, step: Step) {
         match step {
             Step::Open => self.open_leftover(resource),
-            Step::Terminate => self.hosts.call(resource, Entry::Terminate, Asker::Leftover(step)),
-            Step::Close => self.hosts.close(resource, Asker::Leftover(step)),
+            Step::Terminate => self.hosts.call(resource, Entry::Terminate, Caller::Leftover(step)),
+            Step::Close => self.hosts.close(resource, Caller::Leftover(step)),
         }
     }
 
@@ -72,7 +72,7 @@ impl Driver {
         match spec {
             Some(spec) => {
                 let lease_ms = self.lease_ms();
-                self.hosts.open(spec, false, false, lease_ms, &self.node, Asker::Leftover(Step::Open));
+                self.hosts.open(spec, false, false, lease_ms, &self.node, Caller::Leftover(Step::Open));
             }
             // It was removed, which it only is when it is offline.
             None => self.leftovers.spare(resource),

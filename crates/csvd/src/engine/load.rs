@@ -1,6 +1,6 @@
 //! How busy this machine is, for its report: placement and balancing go by it.
 
-use crate::engine::{Engine, system_disk};
+use super::{Engine, system_disk};
 use crate::node::clock::unix_ms;
 use csv_cluster::failover::DiskSpace;
 use parking_lot::Mutex;
@@ -47,7 +47,7 @@ impl Seen {
 }
 
 /// The loop.
-pub(super) async fn watch_load(engine: Arc<Engine>) {
+pub(crate) async fn watch_load(engine: Arc<Engine>) {
     let mut before = None;
     while !engine.is_stopping() {
         let now = cpu_times(&fs::read_to_string("/proc/stat").unwrap_or_default());

@@ -21,7 +21,7 @@
 
 use super::incoming::comes;
 use super::spec::{is_shared, resources_of, spec_of};
-use super::{News, What};
+use super::{Message, Request};
 use crate::engine::Engine;
 use crate::node::proposer::Failed;
 use crate::node::rpc::AskNode;
@@ -126,10 +126,10 @@ pub(crate) enum GroupRequest {
 /// The task.
 pub(super) async fn run(engine: Arc<Engine>, order: Order) {
     // That was meant for a move before this one.
-    engine.groups.given_up.send_if_modified(|groups| groups.remove(&order.group));
+    engine.groups.cancelled_moves.send_if_modified(|groups| groups.remove(&order.group));
     let failed_target = migrate(&engine, &order).await.is_err().then_some(order.to);
     let (group, generation) = (order.group, order.generation);
-    let _full = engine.groups.news.try_send(News::MoveEnded { group, generation, failed_target });
+    let _full = engine.groups.news.try_send(Message::MoveEnded { group, generation, failed_target });
 }
 
 async fn guest_status(engine: &Engine, machine: &str) -> Result<GuestStatus, String> {
@@ -175,7 +175,7 @@ async fn send_all(engine: &Arc<Engine>, order: &Order, sent: &Mutex<Vec<String>>
         engine.groups.moving.lock().insert(order.group.clone(), progress);
         let sent_one = tokio::select! {
             biased;
-            why = is_called_off(engine, order) => {
+            why = cancellation(engine, order) => {
                 // Nobody waits for the transfer any more, which ends it; a connection to a machine without power lasts for long.
                 Err(why)
             }
@@ -216,8 +216,8 @@ async fn send_one(engine: &Arc<Engine>, order: &Order, machine: &str) -> Result<
 }
 
 /// Waits until the move is cancelled, or its target is down or stopping, and says which.
-async fn is_called_off(engine: &Engine, order: &Order) -> String {
-    let (mut given_up, mut changes) = (engine.groups.given_up.subscribe(), engine.db.changes());
+async fn cancellation(engine: &Engine, order: &Order) -> String {
+    let (mut cancelled_moves, mut changes) = (engine.groups.cancelled_moves.subscribe(), engine.db.changes());
     let is_lost = async {
         while engine.db.read().nodes.get(&order.to).is_some_and(Node::receives_guests) {
             if changes.changed().await.is_err() {
@@ -226,7 +226,7 @@ async fn is_called_off(engine: &Engine, order: &Order) -> String {
         }
     };
     tokio::select! {
-        _ = given_up.wait_for(|groups| groups.contains(&order.group)) => {
+        _ = cancelled_moves.wait_for(|groups| groups.contains(&order.group)) => {
             let is_own_doing = engine.groups.is_finishing() || engine.quorum.cut_off().is_some() || !engine.is_up();
             if is_own_doing { "its node is stopping, or has lost contact with the cluster" } else { "an administrator cancelled the move" }.to_owned()
         }
@@ -357,7 +357,7 @@ pub(crate) async fn answer_about_groups(
             Ok(Value::Bool(status.has_arrived()))
         }
         GroupRequest::Cancel { name, generation } => {
-            engine.groups.send(News::Unexpect { group: name, generation })?;
+            engine.groups.send(Message::CancelExpect { group: name, generation })?;
             Ok(Value::Null)
         }
         GroupRequest::Control { resource, verb, arguments } => {
@@ -369,7 +369,7 @@ pub(crate) async fn answer_about_groups(
         }
         GroupRequest::GiveUp { name } => {
             let moves = engine.groups.progress(&name).is_some();
-            Ok(engine.groups.given_up.send_if_modified(|groups| moves && groups.insert(name)).into())
+            Ok(engine.groups.cancelled_moves.send_if_modified(|groups| moves && groups.insert(name)).into())
         }
         GroupRequest::Line { step } => {
             engine.groups.use_line(step).await.map(Value::String).map_err(|error| format!("{error:#}"))
@@ -393,7 +393,7 @@ async fn expect_group(
     see(engine, |db| comes(db, name, generation, engine.me()))
         .await
         .map_err(|()| format!("this node has no record of an incoming move of group {name}"))?;
-    let request = |reply| News::Expect { group: name.to_owned(), generation, paused, reply };
+    let request = |reply| Message::Expect { group: name.to_owned(), generation, paused, reply };
     engine.groups.ask(request, QUICK).await.map(drop)
 }
 
@@ -405,18 +405,18 @@ async fn prepare(
     machine: &str,
     hardware: Value,
 ) -> Result<Value, String> {
-    let step = async |what: What, limit: Duration| {
+    let step = async |what: Request, limit: Duration| {
         engine
             .groups
-            .ask(|reply| News::Prepare { group: name.to_owned(), generation, what, reply }, limit)
+            .ask(|reply| Message::Prepare { group: name.to_owned(), generation, what, reply }, limit)
             .await
     };
     for (spec, own_host) in to_prepare(engine, name, generation, machine)? {
         let resource = spec.name.clone();
         let shared = is_shared(&spec.kind);
-        step(What::Open { spec: Box::new(spec), own_host }, QUICK).await?;
+        step(Request::Open { spec: Box::new(spec), own_host }, QUICK).await?;
         if shared {
-            let online = What::Call { resource: resource.clone(), entry: Entry::Online };
+            let online = Request::Call { resource: resource.clone(), entry: Entry::Online };
             step(online, PREPARE_LIMIT).await.map_err(|why| format!("{resource}: {why}"))?;
         }
     }
@@ -424,7 +424,7 @@ async fn prepare(
     let listen = engine.routes.migration_addr(from).ok_or("this node has no address")?.to_string();
     let arguments = json!({ "listen": listen, "hardware": hardware });
     let entry = Entry::Control { verb: "incoming".to_owned(), arguments };
-    step(What::Call { resource: machine.to_owned(), entry }, PREPARE_LIMIT).await
+    step(Request::Call { resource: machine.to_owned(), entry }, PREPARE_LIMIT).await
 }
 
 /// What several nodes may have, then the machine.

@@ -5,7 +5,7 @@
 //! was opened for a move that is given up is a leftover, and ended as such.
 
 use super::driver::Driver;
-use super::{Asker, Local, Reply};
+use super::{Caller, GroupCall, Reply};
 use csv_cluster::db::{ClusterDb, GroupState, MoveKind, Resource, ResourceState};
 use csv_cluster::groups::local::{Input, Outcome};
 use csv_resource_host::protocol::{self, Entry};
@@ -91,7 +91,7 @@ impl Driver {
         self.incoming.get(group).is_some_and(|incoming| incoming.generation == generation)
     }
 
-    pub(super) fn unexpect(&mut self, group: &str, generation: u64) {
+    pub(super) fn cancel_expect(&mut self, group: &str, generation: u64) {
         if self.has_incoming(group, generation) {
             self.incoming.remove(group);
         }
@@ -151,15 +151,15 @@ impl Driver {
 
     /// A machine that was online elsewhere, as the database has it, is not online here: its guest may have arrived, and
     /// wait since a csvd or a host before this one ended.
-    pub(super) fn arrived_before(&mut self, local: &Local, resource: &str, found: &str) -> bool {
+    pub(super) fn arrived_before(&mut self, local: &GroupCall, resource: &str, found: &str) -> bool {
         let config = self.driven.get(&local.group).and_then(|driven| driven.config.as_ref());
         let was_online = |of: &Resource| of.is_machine() && of.status.state == ResourceState::Online;
         if !config.is_some_and(|config| config.resources.get(resource).is_some_and(was_online)) {
             return false;
         }
         let (verb, arguments) = ("arrived".to_owned(), json!({ "wait_ms": ARRIVE_MS }));
-        let asker = Asker::Arrival(local.clone(), Step::Arrive { found: Some(found.to_owned()) });
-        self.hosts.call(resource, Entry::Control { verb, arguments }, asker);
+        let caller = Caller::Arrival(local.clone(), Step::Arrive { found: Some(found.to_owned()) });
+        self.hosts.call(resource, Entry::Control { verb, arguments }, caller);
         true
     }
 
@@ -183,18 +183,24 @@ impl Driver {
         (waits && machine).then_some(Step::Open { paused })
     }
 
-    pub(super) fn arrival(&mut self, local: Local, resource: &str, step: Step, outcome: protocol::Outcome) {
+    pub(super) fn arrival(
+        &mut self,
+        local: GroupCall,
+        resource: &str,
+        step: Step,
+        outcome: protocol::Outcome,
+    ) {
         let call = local.call;
         let name = resource.to_owned();
         let input = match (step, outcome) {
             (Step::Open { paused }, protocol::Outcome::Done(_)) => {
                 let arguments = json!({ "wait_ms": ARRIVE_MS, "paused": paused });
                 let verb = "arrived".to_owned();
-                let asker = Asker::Arrival(local, Step::Arrive { found: None });
-                return self.hosts.call(resource, Entry::Control { verb, arguments }, asker);
+                let caller = Caller::Arrival(local, Step::Arrive { found: None });
+                return self.hosts.call(resource, Entry::Control { verb, arguments }, caller);
             }
             (Step::Arrive { .. }, protocol::Outcome::Done(_)) => {
-                return self.hosts.call(resource, Entry::Online, Asker::Arrival(local, Step::Online));
+                return self.hosts.call(resource, Entry::Online, Caller::Arrival(local, Step::Online));
             }
             (Step::Online, protocol::Outcome::Done(_)) => {
                 Input::Found { resource: name, call, online: true, why: String::new() }
