@@ -2,7 +2,7 @@
 
 use crate::consensus::forced_start;
 use crate::engine::{Engine, backup, lifecycle, stop};
-use crate::groups::service::stop_previous_hosts;
+use crate::groups::processes::stop_previous_hosts;
 use crate::network::trust::WITNESS_NODE;
 use crate::node::clock::unix_ms;
 use crate::node::events::Events;

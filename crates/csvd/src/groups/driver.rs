@@ -3,6 +3,7 @@
 use super::hosts::Hosts;
 use super::incoming::Incoming;
 use super::needs::{Needs, has_same_files};
+use super::processes::Processes;
 use super::spec::{node_info, resources_of, spec_of};
 use super::{CallKind, Caller, GroupCall, Message, Observed, Request, checkpoints};
 use crate::engine::Engine;
@@ -108,8 +109,8 @@ pub(super) struct Driver {
 
 impl Driver {
     pub(super) fn new(engine: Arc<Engine>, heard: Receiver<Message>) -> Driver {
-        let program = std::env::current_exe().unwrap_or_default().with_file_name("csv-rhs");
-        let hosts = Hosts::new(program, engine.config.run_dir.clone(), engine.groups.news.clone());
+        let launcher = Processes::new(engine.config.run_dir.clone(), engine.groups.news.clone());
+        let hosts = Hosts::new(Box::new(launcher), engine.clock.clone());
         Driver {
             changes: engine.db.changes(),
             node: node_info(&engine),

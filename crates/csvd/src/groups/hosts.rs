@@ -1,36 +1,27 @@
-//! Resource hosts of this node: which there are, which resource is open in which, which calls are under way.
+//! The resource hosts of this node: which resource is open in which, and which calls are in progress.
 //!
-//! Nothing here waits: a host is started in a thread of its own, and each has a thread that writes to it. What is said to a
-//! host that is being started is kept and said when it is there. A call for a resource that is open nowhere fails at once.
-//!
-//! A host that does not read, or whose connection ends, is killed; what its resources manage goes on, and the next host
-//! is started only when the former's process is gone, so that two never look after the same thing.
+//! Messages for a host that is starting are queued. A call for a resource that is open nowhere fails immediately. A host that is lost is
+//! killed; what its resources manage keeps running.
 
-use super::{Caller, Message};
-use crate::node::clock::boot_ms;
+use super::Caller;
+use super::processes::{Adopted, HostProcess, Launcher, Started};
+use crate::node::clock::Clock;
 use csv_resource_host::api::{NodeInfo, Spec};
-use csv_resource_host::client::{ClientError, Host, HostEvent};
+use csv_resource_host::client::ClientError;
 use csv_resource_host::protocol::{Entry, HostState, Outcome, ToHost};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-/// Messages on their way to one host. A host that has not read so many is as good as gone.
-const QUEUE: usize = 8192;
 /// A host that has not answered for so long hangs as a whole.
 const SILENT_LIMIT: Duration = Duration::from_secs(30);
 /// Hosts that end within this time without a reason end for the same one.
 const DEATHS_PERIOD: Duration = Duration::from_secs(600);
-/// For the process of a former host to be gone.
-const GONE_LIMIT: Duration = Duration::from_secs(5);
 
 /// Number of a host in this csvd.
 pub(super) type HostId = u64;
 
 /// A host.
-#[derive(Debug)]
 struct Link {
     name: String,
     /// For one resource alone.
@@ -40,14 +31,10 @@ struct Link {
     heard: Instant,
 }
 
-#[derive(Debug)]
 enum State {
     /// What is to be said when it is there.
     Starting(Vec<ToHost>),
-    Up {
-        host: Arc<Host>,
-        to: SyncSender<ToHost>,
-    },
+    Up(Box<dyn HostProcess>),
 }
 
 /// A call under way.
@@ -79,12 +66,9 @@ pub(super) struct Lost {
     pub(super) culprit: Option<String>,
 }
 
-/// See the module.
-#[derive(Debug)]
 pub(super) struct Hosts {
-    program: PathBuf,
-    run_dir: PathBuf,
-    news: SyncSender<Message>,
+    launcher: Box<dyn Launcher>,
+    clock: Arc<dyn Clock>,
     links: BTreeMap<HostId, Link>,
     /// Where a resource is open, or about to be.
     places: BTreeMap<String, HostId>,
@@ -99,8 +83,6 @@ pub(super) struct Hosts {
     deaths: BTreeMap<String, Instant>,
     /// Since when every resource gets a host of its own.
     scatter: Option<Instant>,
-    /// Processes of former hosts that may not be gone yet.
-    ended: Vec<Arc<Host>>,
     /// Hosts whose program has been replaced by an upgrade.
     outdated: BTreeSet<HostId>,
     /// Calls that failed at once, for the driver to answer.
@@ -110,11 +92,10 @@ pub(super) struct Hosts {
 }
 
 impl Hosts {
-    pub(super) fn new(program: PathBuf, run_dir: PathBuf, news: SyncSender<Message>) -> Hosts {
+    pub(super) fn new(launcher: Box<dyn Launcher>, clock: Arc<dyn Clock>) -> Hosts {
         Hosts {
-            program,
-            run_dir,
-            news,
+            launcher,
+            clock,
             links: BTreeMap::new(),
             places: BTreeMap::new(),
             opened: BTreeSet::new(),
@@ -124,7 +105,6 @@ impl Hosts {
             last_number: 0,
             deaths: BTreeMap::new(),
             scatter: None,
-            ended: Vec::new(),
             outdated: BTreeSet::new(),
             failed: VecDeque::new(),
             pausable: BTreeSet::new(),
@@ -134,11 +114,11 @@ impl Hosts {
     /// Finds the hosts of an earlier csvd. Returns what went wrong, for people.
     pub(super) fn adopt_all(&mut self, node: &NodeInfo) -> Vec<String> {
         let mut wrong = Vec::new();
-        for name in Host::list(&self.run_dir) {
+        for name in self.launcher.list() {
             let number = name.rsplit('-').next().and_then(|number| number.parse().ok()).unwrap_or(0);
             self.last_number = self.last_number.max(number);
             let id = self.next_id();
-            match Host::adopt(&self.run_dir, &name, node.clone(), self.hears(id)) {
+            match self.launcher.adopt(id, &name, node) {
                 Ok(None) => {}
                 Ok(Some(host)) => self.take_over(id, &name, host),
                 // Its lease ends, and with it what it has; nothing else can be done without knowing its process.
@@ -155,25 +135,28 @@ impl Hosts {
         wrong
     }
 
-    fn take_over(&mut self, id: HostId, name: &str, host: Host) {
-        if !self.runs_installed_program(&host) {
+    fn take_over(&mut self, id: HostId, name: &str, host: Adopted) {
+        if host.is_outdated {
             self.outdated.insert(id);
         }
-        for snapshot in host.welcome() {
+        for snapshot in host.resources {
             // Of two that have it open, the one where it is not offline counts; the other is of an earlier time.
             if snapshot.state != HostState::Offline || !self.places.contains_key(&snapshot.name) {
                 self.places.insert(snapshot.name.clone(), id);
                 self.opened.insert(snapshot.name.clone());
             }
         }
-        let link = Link {
-            name: name.to_owned(),
-            own: name.starts_with("own-"),
-            state: State::Starting(Vec::new()),
-            heard: Instant::now(),
-        };
-        self.links.insert(id, link);
-        self.came_up(id, Ok(Arc::new(host)));
+        self.add_link(id, name.to_owned(), name.starts_with("own-"));
+        self.came_up(id, host.process);
+    }
+
+    fn add_link(&mut self, id: HostId, name: String, own: bool) {
+        self.links
+            .insert(id, Link { name, own, state: State::Starting(Vec::new()), heard: self.clock.now() });
+    }
+
+    fn lease_message(&self, for_ms: u64) -> ToHost {
+        ToHost::Lease { for_ms, at_boot_ms: Some(self.clock.boot_ms()), pause: self.pausable.clone() }
     }
 
     fn next_id(&mut self) -> HostId {
@@ -181,45 +164,18 @@ impl Hosts {
         self.last_id
     }
 
-    fn hears(&self, id: HostId) -> csv_resource_host::client::OnEvent {
-        let news = self.news.clone();
-        // Waits while the driver has much to do: the host then waits too.
-        Box::new(move |event: HostEvent| drop(news.send(Message::Host { id, event })))
-    }
-
-    /// A host was started, or could not be.
-    pub(super) fn came_up(&mut self, id: HostId, result: Result<Arc<Host>, String>) {
-        let Some(link) = self.links.get_mut(&id) else {
-            // It ended before it was known to be there.
-            if let Ok(host) = result {
-                host.kill();
-                self.ended.push(host);
-            }
-            return;
-        };
-        match result {
-            Ok(host) => {
-                let (to, from) = sync_channel::<ToHost>(QUEUE);
-                let writes = Arc::clone(&host);
-                let started =
-                    std::thread::Builder::new().name(format!("to-{}", link.name)).spawn(move || {
-                        while let Ok(said) = from.recv() {
-                            if writes.say(&said).is_err() {
-                                return;
-                            }
-                        }
-                    });
-                link.heard = Instant::now();
-                let before = std::mem::replace(&mut link.state, State::Up { host, to });
-                if let Err(error) = started {
-                    self.fail_calls(id, &format!("cannot start a thread: {error}"));
-                    return;
-                }
-                if let State::Starting(said) = before {
-                    said.into_iter().for_each(|said| self.say(id, said));
+    /// A host has started, or has failed to.
+    pub(super) fn came_up(&mut self, id: HostId, result: Started) {
+        match (self.links.get_mut(&id), result) {
+            (Some(link), Ok(process)) => {
+                link.heard = self.clock.now();
+                if let State::Starting(queued) = std::mem::replace(&mut link.state, State::Up(process)) {
+                    queued.into_iter().for_each(|message| self.send(id, message));
                 }
             }
-            Err(why) => self.fail_calls(id, &why),
+            // It was lost before this message arrived.
+            (None, Ok(process)) => process.kill(),
+            (_, Err(why)) => self.fail_calls(id, &why),
         }
     }
 
@@ -236,24 +192,8 @@ impl Hosts {
         let id = self.next_id();
         self.last_number += 1;
         let name = format!("{}-{}", if own { "own" } else { "shared" }, self.last_number);
-        let link =
-            Link { name: name.clone(), own, state: State::Starting(Vec::new()), heard: Instant::now() };
-        self.links.insert(id, link);
-        let ended = std::mem::take(&mut self.ended);
-        let (program, run_dir, node) = (self.program.clone(), self.run_dir.clone(), node.clone());
-        let (hears, news) = (self.hears(id), self.news.clone());
-        let start = move || {
-            for host in &ended {
-                host.kill();
-                if !host.wait_for_end(GONE_LIMIT) {
-                    tracing::warn!(host = host.name(), "a killed resource host has not exited");
-                }
-            }
-            let started = Host::start(&program, &run_dir, &name, node, hears);
-            let result = started.map(Arc::new).map_err(|error| error.to_string());
-            drop(news.send(Message::HostUp { id, result }));
-        };
-        if let Err(error) = std::thread::Builder::new().name("rhs-start".to_owned()).spawn(start) {
+        self.add_link(id, name.clone(), own);
+        if let Err(error) = self.launcher.start(id, name, node.clone()) {
             tracing::error!(%error, "cannot start a thread");
             self.fail_calls(id, &error.to_string());
         }
@@ -272,33 +212,25 @@ impl Hosts {
         idle.inspect(|id| _ = self.outdated.remove(id))
     }
 
-    fn runs_installed_program(&self, host: &Host) -> bool {
-        use std::os::unix::fs::MetadataExt;
-        let identity = |path: &std::path::Path| path.metadata().map(|file| (file.dev(), file.ino())).ok();
-        let running = identity(format!("/proc/{}/exe", host.pid()).as_ref());
-        running.zip(identity(&self.program)).is_none_or(|(running, installed)| running == installed)
-    }
-
     /// Puts a message into a host's queue.
-    fn say(&mut self, id: HostId, said: ToHost) {
+    fn send(&mut self, id: HostId, message: ToHost) {
         match self.links.get_mut(&id).map(|link| &mut link.state) {
-            Some(State::Starting(queue)) => queue.push(said),
-            // `Gone` follows, with everything that was asked of it.
-            Some(State::Up { host, to }) if to.try_send(said).is_err() => host.kill(),
-            Some(State::Up { .. }) | None => {}
+            Some(State::Starting(queue)) => queue.push(message),
+            Some(State::Up(process)) => process.send(message),
+            None => {}
         }
     }
 
     /// To everybody who is there.
-    fn say_all(&mut self, said: &ToHost) {
-        let up = |link: &Link| matches!(link.state, State::Up { .. });
+    fn send_all(&mut self, message: &ToHost) {
+        let up = |link: &Link| matches!(link.state, State::Up(_));
         let ids: Vec<HostId> = self.links.iter().filter(|(_, link)| up(link)).map(|(id, _)| *id).collect();
-        ids.into_iter().for_each(|id| self.say(id, said.clone()));
+        ids.into_iter().for_each(|id| self.send(id, message.clone()));
     }
 
     /// Everything may stay online for so long from now on.
     pub(super) fn lease(&mut self, for_ms: u64) {
-        let lease = ToHost::Lease { for_ms, at_boot_ms: Some(boot_ms()), pause: self.pausable.clone() };
+        let lease = self.lease_message(for_ms);
         // With an expired lease, a host that was slow to start could not adopt its resources.
         for link in self.links.values_mut() {
             if let State::Starting(queue) = &mut link.state
@@ -307,24 +239,24 @@ impl Hosts {
                 *first = lease.clone();
             }
         }
-        self.say_all(&lease);
+        self.send_all(&lease);
     }
 
     /// Is everybody there?
     pub(super) fn ping(&mut self) {
-        self.say_all(&ToHost::Ping);
+        self.send_all(&ToHost::Ping);
     }
 
     /// Hosts that have not answered for too long.
     pub(super) fn silent(&self) -> Vec<HostId> {
         let silent =
-            |link: &Link| matches!(link.state, State::Up { .. }) && link.heard.elapsed() > SILENT_LIMIT;
+            |link: &Link| matches!(link.state, State::Up(_)) && self.clock.since(link.heard) > SILENT_LIMIT;
         self.links.iter().filter(|(_, link)| silent(link)).map(|(id, _)| *id).collect()
     }
 
     pub(super) fn heard(&mut self, id: HostId) {
         if let Some(link) = self.links.get_mut(&id) {
-            link.heard = Instant::now();
+            link.heard = self.clock.now();
         }
     }
 
@@ -357,20 +289,13 @@ impl Hosts {
             None => {
                 let id = self.start(own, node);
                 // Whatever is said next needs it.
-                self.say(
-                    id,
-                    ToHost::Lease {
-                        for_ms: lease_ms,
-                        at_boot_ms: Some(boot_ms()),
-                        pause: self.pausable.clone(),
-                    },
-                );
+                self.send(id, self.lease_message(lease_ms));
                 id
             }
         };
         self.places.insert(spec.name.clone(), id);
         let call = self.number_call(id, &spec.name, caller, true);
-        self.say(id, ToHost::Open { call, spec: Box::new(spec), adopt });
+        self.send(id, ToHost::Open { call, spec: Box::new(spec), adopt });
     }
 
     /// Calls an entry point.
@@ -381,7 +306,7 @@ impl Hosts {
             return;
         };
         let call = self.number_call(id, resource, caller, false);
-        self.say(id, ToHost::Call { call, name: resource.to_owned(), entry });
+        self.send(id, ToHost::Call { call, name: resource.to_owned(), entry });
     }
 
     /// Forgets a resource.
@@ -392,7 +317,7 @@ impl Hosts {
             return;
         };
         let call = self.number_call(id, resource, caller, false);
-        self.say(id, ToHost::Close { call, name: resource.to_owned() });
+        self.send(id, ToHost::Close { call, name: resource.to_owned() });
     }
 
     /// Nobody waits any more for the call of that asker.
@@ -400,7 +325,7 @@ impl Hosts {
         let found =
             self.calls.iter().find(|(_, call)| is_it(&call.caller)).map(|(call, of)| (*call, of.host));
         if let Some((call, host)) = found {
-            self.say(host, ToHost::Cancel { call });
+            self.send(host, ToHost::Cancel { call });
         }
     }
 
@@ -417,13 +342,13 @@ impl Hosts {
             if let Some(call) = self.calls.get_mut(&number) {
                 call.caller = Caller::Nobody;
             }
-            self.say(host, ToHost::Cancel { call: number });
+            self.send(host, ToHost::Cancel { call: number });
         }
     }
 
     pub(super) fn polls(&mut self, resource: &str, on: bool) {
         if let Some(id) = self.places.get(resource).copied() {
-            self.say(id, ToHost::Polls { name: resource.to_owned(), on });
+            self.send(id, ToHost::Polls { name: resource.to_owned(), on });
         }
     }
 
@@ -456,17 +381,15 @@ impl Hosts {
         let Some(id) = self.places.remove(resource) else { return };
         let own = self.links.get(&id).is_some_and(|link| link.own);
         if own && !self.places.values().any(|place| *place == id) {
-            self.say(id, ToHost::End);
+            self.send(id, ToHost::End);
         }
     }
 
     /// The host is not there any more, or of no use: it is killed, and forgotten with everything that it had.
     pub(super) fn remove(&mut self, id: HostId) -> Option<Lost> {
         let link = self.links.remove(&id)?;
-        if let State::Up { host, .. } = link.state {
-            host.kill();
-            self.ended.retain(|host| host.is_running());
-            self.ended.push(host);
+        if let State::Up(process) = link.state {
+            process.kill();
         }
         let resources = self.resources_of(id);
         self.places.retain(|_, place| *place != id);
@@ -483,7 +406,7 @@ impl Hosts {
     /// blame, and where it is the one for all, each gets a host of its own, so that the one at fault shows itself.
     pub(super) fn died_again(&mut self, lost: &Lost) -> Option<String> {
         let Lost { own, resources, .. } = lost;
-        let now = Instant::now();
+        let now = self.clock.now();
         self.deaths.retain(|_, at| now.duration_since(*at) < DEATHS_PERIOD);
         let name = if *own { resources.first().cloned()? } else { String::new() };
         let again = !resources.is_empty() && self.deaths.insert(name.clone(), now).is_some();
@@ -494,7 +417,7 @@ impl Hosts {
     }
 
     fn scatters(&self) -> bool {
-        self.scatter.is_some_and(|at| at.elapsed() < DEATHS_PERIOD)
+        self.scatter.is_some_and(|at| self.clock.since(at) < DEATHS_PERIOD)
     }
 
     /// Resources that are open on this node.
@@ -519,7 +442,7 @@ impl Hosts {
 
     /// Ends every host; what is online stays as it is.
     pub(super) fn end_all(&mut self) {
-        self.say_all(&ToHost::End);
+        self.send_all(&ToHost::End);
     }
 }
 

@@ -34,6 +34,7 @@ mod lines;
 pub(crate) mod migrate;
 mod needs;
 mod paused;
+pub(crate) mod processes;
 pub(crate) mod properties;
 mod release;
 pub(crate) mod service;
@@ -47,7 +48,7 @@ use anyhow::{Context, Result};
 use csv_cluster::groups::local::Input;
 use csv_node_tools::groups::MoveProgress;
 use csv_resource_host::api::Spec;
-use csv_resource_host::client::{Host, HostEvent};
+use csv_resource_host::client::HostEvent;
 use csv_resource_host::protocol::Entry;
 use hosts::HostId;
 use parking_lot::Mutex;
@@ -70,14 +71,13 @@ const STOP_LIMIT: Duration = Duration::from_secs(20);
 type Reply = oneshot::Sender<Result<Value, String>>;
 
 /// What the driver hears.
-#[derive(Debug)]
 enum Message {
     /// Something may have changed.
     Wake,
     /// A resource host says something.
     Host { id: HostId, event: HostEvent },
     /// A host was started, or could not be.
-    HostUp { id: HostId, result: Result<Arc<Host>, String> },
+    HostUp { id: HostId, result: processes::Started },
     /// Something is asked of a resource.
     Ask { what: Request, reply: Reply },
     /// A group is about to arrive here, under the generation after this one.
@@ -162,7 +162,6 @@ struct Observed {
 }
 
 /// See the module.
-#[derive(Debug)]
 pub(crate) struct Groups {
     news: SyncSender<Message>,
     /// Until the driver has it.

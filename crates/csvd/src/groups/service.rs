@@ -8,21 +8,15 @@ use anyhow::{Context, Result, anyhow};
 use csv_cluster::groups::balance::{Trigger, balance};
 use csv_cluster::groups::manager::GroupView;
 use csv_node_tools::groups::{LineStep, MoveProgress};
-use csv_resource_host::api::{NodeInfo, TypeInfo};
-use csv_resource_host::client::{Host, HostEvent};
-use csv_resource_host::protocol::{FromHost, ToHost};
+use csv_resource_host::api::TypeInfo;
 use csv_types::NodeId;
 use serde_json::Value;
-use std::path::Path;
 use std::sync::Arc;
-use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 /// For what a resource does on request; csvctl waits a little longer.
 const CONTROL_LIMIT: Duration = Duration::from_secs(150);
 const ASK_LIMIT: Duration = Duration::from_secs(5);
-/// For a host to end everything.
-const END_LIMIT: Duration = Duration::from_secs(15);
 
 /// What the manager of groups sees.
 pub(crate) fn group_view(engine: &Engine) -> GroupView {
@@ -107,45 +101,4 @@ pub(crate) async fn move_progress(engine: &Arc<Engine>, group: &str) -> Result<O
     )
     .await;
     Ok(serde_json::from_value(answer.map_err(|why| anyhow!(why))?)?)
-}
-
-/// Ends every resource host of this machine's former life, with what it has online. Before a new life begins under another name
-/// or number: nobody would tell those hosts when they must end.
-pub(crate) fn stop_previous_hosts(run_dir: &Path) {
-    let nobody = NodeInfo {
-        cluster: String::new(),
-        cluster_id: String::new(),
-        node: String::new(),
-        node_id: 0,
-        addr: String::new(),
-        run_dir: run_dir.to_owned(),
-        state_dir: run_dir.to_owned(),
-        mount_dir: run_dir.to_owned(),
-        secrets_dir: run_dir.to_owned(),
-        luns: Default::default(),
-    };
-    for name in Host::list(run_dir) {
-        let (tell, heard) = sync_channel(64);
-        let hears = Box::new(move |event| drop(tell.try_send(event)));
-        let Ok(Some(host)) = Host::adopt(run_dir, &name, nobody.clone(), hears) else { continue };
-        let _told = host.say(&ToHost::Lease { for_ms: 0, at_boot_ms: None, pause: [].into() });
-        let deadline = std::time::Instant::now() + END_LIMIT;
-        loop {
-            let left = deadline.saturating_duration_since(std::time::Instant::now());
-            match heard.recv_timeout(left) {
-                Ok(HostEvent::Said(FromHost::LeaseOver { left })) => {
-                    for (resource, why) in left {
-                        tracing::error!(resource, "could not be stopped: {why}");
-                    }
-                    break;
-                }
-                Ok(HostEvent::Said(_)) => {}
-                Ok(HostEvent::Gone { .. }) | Err(_) => break,
-            }
-        }
-        let _told = host.say(&ToHost::End);
-        if !host.wait_for_end(ASK_LIMIT) {
-            host.kill();
-        }
-    }
 }
