@@ -1,8 +1,7 @@
 //! This node as the REST API sees it.
 
 use crate::daemon::Daemon;
-use crate::engine::Engine;
-use crate::groups::service;
+use crate::engine::{Engine, view};
 use crate::node::proposer::Failed;
 use crate::requests::{self, BadProperties};
 use crate::server::Server;
@@ -91,7 +90,7 @@ impl Backend for Node {
     }
 
     fn view(&self) -> Result<GroupView> {
-        Ok(service::group_view(&*self.engine()?))
+        Ok(view::group_view(&*self.engine()?))
     }
 
     fn cluster(&self, request: ClusterRequest) -> Result<serde_json::Value> {

@@ -2,6 +2,7 @@
 //!
 //! The database cannot do this itself: nodes of different releases would then apply one command differently.
 
+use crate::groups::properties::{type_name, type_names};
 use anyhow::{Error, Result, ensure};
 use csv_cluster::db::{ClusterDb, Command, Settings};
 use csv_resource_host::api::TypeInfo;
@@ -34,15 +35,6 @@ pub(crate) fn names(db: &ClusterDb, command: &mut Command) -> Result<()> {
         _ => Ok(()),
     };
     checked.map_err(Error::msg)
-}
-
-/// The name of the resource type that `typed` refers to.
-pub(crate) fn type_name(db: &ClusterDb, typed: &str) -> String {
-    input::find(&type_names(db), typed).unwrap_or(typed).to_owned()
-}
-
-fn type_names(db: &ClusterDb) -> Vec<String> {
-    types::builtin().iter().map(|known| known.info().name).chain(db.types.keys().cloned()).collect()
 }
 
 fn volume_property(db: &ClusterDb, kind: &str, volume: Option<&mut String>) {

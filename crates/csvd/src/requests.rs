@@ -2,8 +2,8 @@
 
 use crate::canonical;
 use crate::daemon::Daemon;
-use crate::engine::{Engine, backup, check, open_files, witness_admission};
-use crate::groups::{properties, service};
+use crate::engine::{Engine, backup, check, open_files, view, witness_admission};
+use crate::groups::properties;
 use crate::node::proposer::Failed;
 use crate::node::rpc::AskNode;
 use crate::san::scanner::{self, LunScanner};
@@ -60,7 +60,10 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::Db(ask) => reply(ask, |_| Ok(engine()?.db.read().without_secrets())),
         Is::Command(ask) => reply(ask, |ask| order(daemon, *ask.command)),
         Is::Rehearse(ask) => reply(ask, |ask| rehearse(daemon, *ask.command)),
-        Is::ResourceTypes(ask) => reply(ask, |ask| service::resource_types(&*engine()?, ask.kind.as_deref())),
+        Is::ResourceTypes(ask) => reply(ask, |ask| {
+            let db = engine()?.db.read().clone();
+            properties::describe(&db, ask.kind.as_deref())
+        }),
         Is::CatchUp(ask) => {
             reply(ask, |_| daemon.block_on(engine()?.consensus.see_all(LIMIT)).map_err(anyhow::Error::msg))
         }
@@ -72,15 +75,19 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         }
         Is::History(ask) => reply(ask, |ask| history(daemon, ask)),
         Is::Networks(ask) => reply(ask, |_| Ok(engine()?.routes.status())),
-        Is::BalanceDryRun(ask) => reply(ask, |_| Ok(service::balance_dry_run(&*engine()?))),
+        Is::BalanceDryRun(ask) => reply(ask, |_| Ok(view::balance_dry_run(&*engine()?))),
         Is::Control(ask) => reply(ask, |ask| {
-            daemon.block_on(service::control_resource(&engine()?, &ask.resource, ask.verb, ask.arguments))
+            daemon.block_on(engine()?.group_service.control_resource(&ask.resource, ask.verb, ask.arguments))
         }),
         Is::MoveProgress(ask) => {
-            reply(ask, |ask| daemon.block_on(service::move_progress(&engine()?, &ask.group)))
+            reply(ask, |ask| daemon.block_on(engine()?.group_service.move_progress(&ask.group)))
         }
-        Is::GiveUpMove(ask) => reply(ask, |ask| daemon.block_on(service::cancel_move(&engine()?, ask.group))),
-        Is::Line(ask) => reply(ask, |ask| daemon.block_on(service::use_line(&engine()?, ask.node, ask.step))),
+        Is::GiveUpMove(ask) => {
+            reply(ask, |ask| daemon.block_on(engine()?.group_service.cancel_move(ask.group)))
+        }
+        Is::Line(ask) => {
+            reply(ask, |ask| daemon.block_on(engine()?.group_service.use_line(ask.node, ask.step)))
+        }
         Is::MakeDiskWitness(ask) => reply(ask, |ask| {
             daemon.block_on(engine()?.witness_setup.make_disk_witness(ask.device, ask.name, ask.force))
         }),
@@ -148,7 +155,7 @@ fn checked(daemon: &Daemon, mut command: Command) -> Result<Command> {
         canonical::values(part, daemon.config.cluster_port, kind_of).map_err(BadProperties)?;
         properties::complete_new(&engine.db.read(), part);
         *part = properties::complete_edit(&engine.db.read(), part.clone());
-        daemon.block_on(properties::check_resource(&engine, part)).map_err(BadProperties)?;
+        daemon.block_on(properties::check_resource(&engine.group_service, part)).map_err(BadProperties)?;
         if !is_step {
             properties::check_addresses(&engine.db.read(), part).map_err(BadProperties)?;
         }

@@ -3,9 +3,8 @@
 //! A check changes nothing: it reads labels, and sends pings over the connections that are there anyhow. A node that does
 //! not answer in time is a fact, not an error.
 
-use super::Engine;
 use super::lifecycle::VERSION;
-use crate::groups::{migrate, service};
+use super::{Engine, view};
 use crate::network::trust;
 use crate::node::clock::unix_ms;
 use crate::node::rpc::AskNode;
@@ -81,7 +80,7 @@ pub(crate) async fn answer_node(engine: &Arc<Engine>, request_json: &[u8]) -> Re
         NodeRequest::Group { request } => {
             let request = serde_json::from_value(request)
                 .map_err(|error| failed(format!("{UNKNOWN_REQUEST}: {error}")))?;
-            json(serde_json::to_vec(&migrate::answer_about_groups(engine, request).await))
+            json(serde_json::to_vec(&engine.group_service.answer(request).await))
         }
         NodeRequest::Check => json(serde_json::to_vec(&facts(engine).await)),
         NodeRequest::Locks { volume } => json(serde_json::to_vec(&own_locks(engine, volume).await)),
@@ -94,7 +93,7 @@ pub(crate) async fn answer_node(engine: &Arc<Engine>, request_json: &[u8]) -> Re
         NodeRequest::HasReleased { volume } => json(serde_json::to_vec(&!engine.volumes.uses(&volume))),
         NodeRequest::Addresses => json(serde_json::to_vec(&engine.book.with_hints())),
         NodeRequest::Clients { resource, connections } => {
-            engine.groups.clients.remember(resource, connections);
+            engine.clients.remember(resource, connections);
             json(serde_json::to_vec(&()))
         }
         NodeRequest::FenceTest { step } => {
@@ -135,9 +134,9 @@ pub(crate) async fn check_cluster(engine: &Arc<Engine>) -> ClusterFacts {
 }
 
 fn lacks(engine: &Engine) -> BTreeMap<String, BTreeMap<String, Vec<String>>> {
-    let (view, mut all) = (service::group_view(engine), BTreeMap::new());
+    let (seen, mut all) = (view::group_view(engine), BTreeMap::new());
     let db = engine.db.read();
-    for (node, report) in view.reports.iter().filter(|(_, report)| report.fit.is_some()) {
+    for (node, report) in seen.reports.iter().filter(|(_, report)| report.fit.is_some()) {
         let lacks: &mut BTreeMap<String, Vec<String>> = all.entry(db.node_name(*node)).or_default();
         for vm in db.resources.values().filter(|vm| vm.possible.is_empty() || vm.possible.contains(node)) {
             if let Some(why) = csv_cluster::groups::fit::obstacle(report, vm) {

@@ -67,7 +67,7 @@ pub(crate) async fn watch_load(engine: Arc<Engine>) {
             .cut_off()
             .is_none()
             .then(|| unix_ms().wrapping_sub(engine.proposer.cluster_ms()).cast_signed());
-        *engine.groups.load.0.lock() =
+        *engine.load.0.lock() =
             Seen { cpus, total_mib, used_mib, cpu_permille, system_disk, clock_offset_ms };
         engine.report_changed();
         tokio::time::sleep(LOOK_EVERY).await;

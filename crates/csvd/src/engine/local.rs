@@ -155,7 +155,7 @@ impl Engine {
     pub(crate) fn report_changed(&self) {
         let volumes = self.volumes.all();
         let told = |local: &Arc<LocalVolume>| Some((local.name.clone(), local.agent.first_report()?));
-        let seen = self.groups.load.get();
+        let seen = self.load.get();
         let report = NodeReport {
             incarnation: self.incarnation(),
             volumes: volumes.iter().filter_map(told).collect(),
@@ -164,13 +164,11 @@ impl Engine {
             memory_mib: self.config.memory_mib.unwrap_or_else(|| seen.for_machines_mib()),
             memory_used_mib: seen.used_mib,
             cpu_permille: seen.cpu_permille,
-            waiting_groups: self.groups.waiting.lock().clone(),
-            paused_groups: self.groups.paused.lock().clone(),
-            ready_groups: self.groups.ready.lock().clone(),
             system_disk: seen.system_disk,
             clock_offset_ms: seen.clock_offset_ms,
-            fit: self.groups.fit.report(),
+            fit: self.fit.report(),
             is_reboot_pending: std::path::Path::new(SCHEDULED_SHUTDOWN).exists(),
+            ..self.groups.report()
         };
         self.reports.set_own(report);
         self.planning.notify_one();

@@ -2,9 +2,8 @@
 //! as it should be. It proposes what pure functions of `csv-cluster` return; the database refuses what is out of date,
 //! so a leader that is not one any more does no harm.
 
-use super::Engine;
 use super::lifecycle::new_secrets;
-use crate::groups::service;
+use super::{Engine, view};
 use crate::network::trust::CERTIFICATE;
 use crate::node::clock::unix_ms;
 use crate::node::events::new_event;
@@ -100,7 +99,7 @@ async fn do_lead(engine: &Engine, quorum_since_ms: u64) {
     carry_out(engine, commands).await;
     let commands = {
         let led_ms = Some(engine.quorum.now_ms().saturating_sub(quorum_since_ms));
-        let view = GroupView { led_ms, ..service::group_view(engine) };
+        let view = GroupView { led_ms, ..view::group_view(engine) };
         csv_cluster::groups::manager::plan(&engine.db.read(), &view)
     };
     carry_out(engine, commands).await;

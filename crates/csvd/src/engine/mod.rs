@@ -26,11 +26,16 @@ pub(crate) mod open_files;
 pub(crate) mod stop;
 mod system_disk;
 mod version;
+pub(crate) mod view;
 pub(crate) mod witness_admission;
 
 use crate::consensus::Consensus;
 use crate::consensus::transport::Net;
-use crate::groups::Groups;
+use crate::groups::availability::Sources;
+use crate::groups::clients::{self, Clients};
+use crate::groups::fit::{self, FitWatch};
+use crate::groups::service::GroupService;
+use crate::groups::{self, Groups};
 use crate::network::address_book::AddressBook;
 use crate::network::listener::{self, Listener};
 use crate::network::own_address::{AddressAdvice, AddressWatch};
@@ -71,6 +76,10 @@ const VOTE_LIMIT: Duration = Duration::from_secs(5);
 /// See the module.
 pub(crate) struct Engine {
     pub(crate) node: LocalNode,
+    pub(crate) group_service: Arc<GroupService>,
+    fit: Arc<FitWatch>,
+    clients: Arc<Clients>,
+    load: load::Load,
     pub(crate) witness_setup: WitnessSetup,
     pub(crate) removal: Removal,
     pub(crate) book: Arc<AddressBook>,
@@ -81,7 +90,7 @@ pub(crate) struct Engine {
     pub(crate) control: NodeControl,
     pub(crate) volumes: Arc<Volumes>,
     scanner: Arc<LunScanner>,
-    pub(crate) groups: Groups,
+    pub(crate) groups: Arc<Groups>,
     pub(crate) consensus: Arc<Consensus>,
     pub(crate) detector: Arc<FailureDetector>,
     secrets: Arc<Secrets>,
@@ -141,7 +150,19 @@ impl Engine {
         let proposer = Proposer::new(node.clone(), consensus.clone());
         let scanner = Arc::<LunScanner>::default();
         let volumes = Arc::new(Volumes::new(node.clone(), scanner.clone()));
+        let (groups, routes) =
+            (Arc::new(Groups::new()), Arc::new(Routes::new(node.clone(), peers.datagrams())));
         let engine = Arc::new(Engine {
+            group_service: Arc::new(GroupService::new(
+                node.clone(),
+                proposer.clone(),
+                groups.clone(),
+                peers.clone(),
+                routes.clone(),
+            )),
+            fit: Arc::default(),
+            clients: Arc::default(),
+            load: load::Load::default(),
             witness_setup: WitnessSetup {
                 node: node.clone(),
                 proposer: proposer.clone(),
@@ -160,13 +181,13 @@ impl Engine {
             reports: reports.clone(),
             volumes,
             scanner,
-            groups: Groups::new(),
+            groups,
             consensus: consensus.clone(),
             peers: peers.clone(),
             detector: detector.clone(),
             planning: tokio::sync::Notify::new(),
 
-            routes: Arc::new(Routes::new(node.clone(), peers.datagrams())),
+            routes,
             address_advice: AddressAdvice::default(),
             doubted: absent::Doubted::default(),
             renewing: AtomicBool::new(false),
@@ -216,7 +237,17 @@ impl Engine {
         tokio::spawn(manager::manage(self.clone()));
         tokio::spawn(self.clone().watch_self());
         tokio::spawn(self.clone().tell_version());
-        self.groups.start(self)?;
+        let (woken, report_changed) = (self.groups.clone(), self.agent_links().report_changed);
+        let volumes = Sources {
+            node: self.node.clone(),
+            mounts: self.volumes.clone(),
+            reports: self.reports.clone(),
+            wake: Arc::new(move || woken.wake()),
+        };
+        groups::start(self.group_service.clone(), volumes, self.forwarder.clone(), report_changed.clone())?;
+        tokio::spawn(load::watch_load(self.clone()));
+        tokio::spawn(fit::watch(self.node.clone(), self.fit.clone(), report_changed));
+        clients::watch(self, self.clients.clone(), self.peers.clone());
         let raft = self.consensus.raft().clone();
         let transport = Arc::new(Net::of_witness(self.me(), self.peers.clone(), Some(raft.clone())));
         let (slot, shared) = (self.consensus.witness.clone(), self.disk_witness.clone());

@@ -4,7 +4,9 @@
 //! under the present coordinator and the present csvfs. A new coordinator or csvfs is therefore always seen as an outage, however
 //! short. Probes run in threads of their own, at most one for each volume, and a healthy volume is not probed again.
 
-use crate::engine::Engine;
+use crate::node::reports::Reports;
+use crate::node::{Callback, LocalNode};
+use crate::volumes::Volumes;
 use csv_cluster::groups::local::Wait;
 use csv_cluster::groups::outage::{Outage, Seen};
 use csv_types::Epoch;
@@ -18,6 +20,40 @@ use std::time::{Duration, Instant};
 const PROBE_AGAIN: Duration = Duration::from_millis(250);
 /// A group waits this long for a volume that only its node lacks; then it fails over. csvfs restarts in less.
 const STRANDED_AFTER: Duration = Duration::from_secs(20);
+
+/// This node's volumes, as resources need them.
+pub(crate) trait Mounts: Send + Sync {
+    /// The process of each volume's csvfs.
+    fn csvfs_pids(&self) -> BTreeMap<String, Option<i32>>;
+    /// Creates the links of renamed volumes and subvolumes. May block.
+    fn update_links(&self, node: &LocalNode);
+    /// The names that the last update could not create.
+    fn missing_links(&self) -> Vec<String>;
+}
+
+impl Mounts for Volumes {
+    fn csvfs_pids(&self) -> BTreeMap<String, Option<i32>> {
+        self.all().iter().map(|local| (local.name.clone(), local.csvfs.pid())).collect()
+    }
+
+    fn update_links(&self, node: &LocalNode) {
+        self.directories().follow_database(node);
+    }
+
+    fn missing_links(&self) -> Vec<String> {
+        self.directories().missing()
+    }
+}
+
+/// Where the state of the volumes comes from.
+#[derive(Clone)]
+pub(crate) struct Sources {
+    pub(crate) node: LocalNode,
+    pub(crate) mounts: Arc<dyn Mounts>,
+    pub(crate) reports: Arc<Reports>,
+    /// Called when a probe or a lookup has ended.
+    pub(crate) wake: Callback,
+}
 
 /// The coordinator's epoch, and the process of this node's csvfs.
 type Instance = (Epoch, Option<i32>);
@@ -39,15 +75,14 @@ struct Watched {
 
 impl Availability {
     /// Brings everything up to date. Never blocks.
-    pub(super) fn refresh(&mut self, engine: &Arc<Engine>) {
-        let reports = engine.reports.all(engine.incarnation());
-        let pids: BTreeMap<String, Option<i32>> =
-            engine.volumes.all().iter().map(|local| (local.name.clone(), local.csvfs.pid())).collect();
-        let db = engine.db.read();
+    pub(super) fn refresh(&mut self, sources: &Sources) {
+        let reports = sources.reports.all(sources.node.incarnation());
+        let pids = sources.mounts.csvfs_pids();
+        let db = sources.node.db.read();
         self.0.retain(|name, _| db.volumes.contains_key(name));
         for (name, volume) in &db.volumes {
             let watched = self.0.entry(name.clone()).or_default();
-            let seen = Seen { db: &db, volume, me: engine.me(), reports: &reports };
+            let seen = Seen { db: &db, volume, me: sources.node.me(), reports: &reports };
             let instance = (volume.epoch, pids.get(name).copied().flatten());
             watched.collect();
             let outage = match seen.outage() {
@@ -55,7 +90,7 @@ impl Availability {
                     watched.probed = None;
                     Some(outage)
                 }
-                None => watched.by_probe(engine, &seen, instance),
+                None => watched.by_probe(sources, &seen, instance),
             };
             watched.note(name, outage, !volume.want_online);
         }
@@ -84,7 +119,7 @@ impl Watched {
         self.probe = None;
     }
 
-    fn by_probe(&mut self, engine: &Arc<Engine>, seen: &Seen<'_>, instance: Instance) -> Option<Outage> {
+    fn by_probe(&mut self, sources: &Sources, seen: &Seen<'_>, instance: Instance) -> Option<Outage> {
         let (outage, is_due) = match self.probed.as_ref().filter(|(of, ..)| *of == instance) {
             Some((_, Ok(()), _)) => return None,
             Some((_, Err(error), at)) => (
@@ -95,12 +130,12 @@ impl Watched {
             None => (Outage::Everywhere("has not responded yet".into()), true),
         };
         if is_due && self.probe.is_none() {
-            let (engine, name, (tell, answer)) = (engine.clone(), seen.volume.name.clone(), channel());
+            let (sources, name, (tell, answer)) = (sources.clone(), seen.volume.name.clone(), channel());
             // A thread that cannot be started drops the sender, which counts as a failed probe.
             let _started = std::thread::Builder::new().name("volume-probe".into()).spawn(move || {
-                let result = probe_volume(&engine.config.mount_dir, &name);
+                let result = probe_volume(&sources.node.config.mount_dir, &name);
                 let _unwanted = tell.send(result.map_err(|error| error.to_string()));
-                engine.groups.wake();
+                (sources.wake)();
             });
             self.probe = Some((instance, answer));
         }

@@ -12,9 +12,9 @@
 //! long is told once, and stays as it is in the database. A setting stays as it is on a node that the resource has left.
 
 use super::user_files::Place;
-use super::{GroupCall, Message};
-use crate::engine::Engine;
-use crate::node::proposer::Failed;
+use super::{GroupCall, Groups, Message};
+use crate::node::LocalNode;
+use crate::node::proposer::{Failed, Proposer};
 use csv_cluster::db::{
     ClusterDb, Command, FileHead, Followed, Ownership, Resource, ResourceState, file_server,
 };
@@ -63,10 +63,8 @@ pub(super) struct Checkpoint {
     is_of_server: bool,
 }
 
-pub(super) fn of_resource(engine: &Engine, db: &ClusterDb, resource: &Resource) -> Vec<Checkpoint> {
-    let of_server = db
-        .needs_passwords(resource)
-        .then(|| share::password_files(&engine.config.state_dir, &resource.group));
+pub(super) fn of_resource(state_dir: &Path, db: &ClusterDb, resource: &Resource) -> Vec<Checkpoint> {
+    let of_server = db.needs_passwords(resource).then(|| share::password_files(state_dir, &resource.group));
     let of_server = of_server.unwrap_or_default();
     let own = resource.checkpoints.iter().enumerate().filter(|(_, path)| !of_server.contains(path));
     let own = own.map(|(index, path)| Checkpoint {
@@ -82,26 +80,203 @@ pub(super) fn of_resource(engine: &Engine, db: &ClusterDb, resource: &Resource) 
     own.chain(of_server.iter().enumerate().map(shared)).collect()
 }
 
-/// Puts files in place, in a thread; the driver hears how it went.
-pub(super) fn restore(engine: &Arc<Engine>, local: &GroupCall, files: Vec<Checkpoint>) {
-    let engine = engine.clone();
-    let GroupCall { group, generation, call } = local.clone();
-    engine.runtime.clone().spawn_blocking(move || {
-        let result = files.iter().try_for_each(|Checkpoint { key, path, is_of_server }| {
-            // The shares of a group start side by side, and the first one's server must keep the files that it has opened.
-            static TURN: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
-            let _turn = is_of_server.then(|| TURN.lock());
-            let kept = engine.db.read().checkpoints.get(key).cloned();
-            let is_current = |kept: &Vec<u8>| {
-                FileHead::decode(kept).is_some_and(|(_, bytes)| fs::read(path).is_ok_and(|own| own == bytes))
-                    || share::is_serving(&super::spec::node_info(&engine), &group)
-            };
-            let kept = kept.filter(|kept| !(*is_of_server && is_current(kept)));
-            kept.map_or(Ok(()), |kept| restore_one(path, &kept, engine.me()))
+pub(super) struct Checkpoints {
+    node: LocalNode,
+    proposer: Proposer,
+    groups: Arc<Groups>,
+    /// Held from reading the passwords of a file server until they are stored.
+    saving: tokio::sync::Mutex<()>,
+}
+
+impl Checkpoints {
+    pub(super) fn new(node: LocalNode, proposer: Proposer, groups: Arc<Groups>) -> Checkpoints {
+        Checkpoints { node, proposer, groups, saving: Default::default() }
+    }
+
+    /// Puts files in place, in a thread; the driver hears how it went.
+    pub(super) fn restore(self: Arc<Self>, local: &GroupCall, files: Vec<Checkpoint>) {
+        let GroupCall { group, generation, call } = local.clone();
+        self.node.runtime.clone().spawn_blocking(move || {
+            let result = files.iter().try_for_each(|Checkpoint { key, path, is_of_server }| {
+                // The shares of a group start side by side, and the first one's server must keep the files that it has opened.
+                static TURN: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+                let _turn = is_of_server.then(|| TURN.lock());
+                let kept = self.node.db.read().checkpoints.get(key).cloned();
+                let is_current = |kept: &Vec<u8>| {
+                    FileHead::decode(kept)
+                        .is_some_and(|(_, bytes)| fs::read(path).is_ok_and(|own| own == bytes))
+                        || share::is_serving(&super::spec::node_info(&self.node), &group)
+                };
+                let kept = kept.filter(|kept| !(*is_of_server && is_current(kept)));
+                kept.map_or(Ok(()), |kept| restore_one(path, &kept, self.node.me()))
+            });
+            // With a full queue the resource's own time-out tells.
+            let _full = self.groups.messages.try_send(Message::Restored { group, generation, call, result });
         });
+    }
+
+    /// Saves files that have changed since they were saved, then hands the input in.
+    pub(super) fn save_before(
+        self: Arc<Self>,
+        local: &GroupCall,
+        resource: &str,
+        files: Vec<Checkpoint>,
+        input: Input,
+    ) {
+        let resource = resource.to_owned();
+        let GroupCall { group, generation, .. } = local.clone();
+        self.node.runtime.clone().spawn(async move {
+        let owner = Ownership { group: group.clone(), generation, node: self.node.me() };
+        let (mut seen, until) = (BTreeMap::new(), tokio::time::Instant::now() + SAVE_LIMIT);
+        while let Err(why) = self.save_files(&resource, &files, &owner, &mut seen).await {
+            if self.node.is_stopping() || tokio::time::Instant::now() >= until {
+                let text = format!(
+                    "the files of resource {resource} could not be saved before it left this node; the next \
+                     node may get older versions: {why}"
+                );
+                self.node.event(&resource, "resource-warning", text);
+                break;
+            }
+            tokio::time::sleep(SAVE_AGAIN).await;
+        }
         // With a full queue the resource's own time-out tells.
-        let _full = engine.groups.news.try_send(Message::Restored { group, generation, call, result });
+        let _full = self.groups.messages.try_send(Message::Saved { group, generation, input: Box::new(input) });
     });
+    }
+
+    /// The loop that looks at files of resources that are online here.
+    pub(super) async fn run(self: Arc<Self>) {
+        let mut seen: BTreeMap<String, Seen> = BTreeMap::new();
+        while !self.node.is_stopping() {
+            let online = self.with_files();
+            let known = BTreeSet::from_iter(
+                online.iter().flat_map(|(_, files, _)| files).map(|file| file.key.clone()),
+            );
+            seen.retain(|key, _| known.contains(key));
+            for (resource, files, owner) in online {
+                // What could not be told is told next time.
+                let _later = self.save_files(&resource, &files, &owner, &mut seen).await;
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Returns when the database has the passwords that a verb of this resource has changed.
+    pub(super) async fn save_passwords(&self, resource: &str, verb: &str) -> Result<(), String> {
+        let (files, owner) = {
+            let db = self.node.db.read();
+            let share = db
+                .resources
+                .get(resource)
+                .filter(|of| of.kind == "FileShare" && share::changes_passwords(verb));
+            let Some(group) = share.and_then(|share| db.groups.get(&share.group)) else { return Ok(()) };
+            let all = db
+                .resources
+                .values()
+                .filter(|of| of.group == group.name)
+                .flat_map(|of| of_resource(&self.node.config.state_dir, &db, of));
+            let files = all
+                .filter(|file| file_server::parse_path(&file.path).is_some())
+                .map(|file| (file.key, file.path));
+            (
+                BTreeMap::from_iter(files),
+                Ownership { group: group.name.clone(), generation: group.generation, node: self.node.me() },
+            )
+        };
+        let _turn = self.saving.lock().await;
+        let unsaved = |why: String| {
+            format!(
+                "the change may be lost when the group moves, because the cluster has not stored it: {why}"
+            )
+        };
+        for (key, path) in files {
+            let me = self.node.me();
+            let looked = tokio::task::spawn_blocking(move || look(&path, None, me)).await;
+            if let Some((_, value)) =
+                looked.map_err(|error| error.to_string()).and_then(|found| found).map_err(unsaved)?
+            {
+                self.save_file(&key, value, &owner).await.map_err(|failed| unsaved(failed.to_string()))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Resources that are online here and have files that follow them.
+    fn with_files(&self) -> Vec<(String, Vec<Checkpoint>, Ownership)> {
+        if self.node.quorum.cut_off().is_some() {
+            return Vec::new();
+        }
+        let db = self.node.db.read();
+        let here = |resource: &Resource| {
+            let group = db.groups.get(&resource.group).filter(|group| {
+                group.owner == Some(self.node.me()) && group.incarnation == self.node.incarnation()
+            })?;
+            let files = of_resource(&self.node.config.state_dir, &db, resource);
+            if resource.status.state != ResourceState::Online || files.is_empty() {
+                return None;
+            }
+            let owner =
+                Ownership { group: group.name.clone(), generation: group.generation, node: self.node.me() };
+            Some((resource.name.clone(), files, owner))
+        };
+        db.resources.values().filter_map(here).collect()
+    }
+
+    /// Saves what has changed. The error is one that may pass; what is wrong with a file, or refused, is told and done with.
+    async fn save_files(
+        &self,
+        resource: &str,
+        files: &[Checkpoint],
+        owner: &Ownership,
+        seen: &mut BTreeMap<String, Seen>,
+    ) -> Result<(), String> {
+        let mut left = Ok(());
+        for Checkpoint { key, path, .. } in files {
+            let name = key.clone();
+            // A version that was read earlier must not be stored later.
+            let _turn = match file_server::parse_path(path) {
+                Some(_) => Some(self.saving.lock().await),
+                None => None,
+            };
+            let (file, before, me) = (path.clone(), seen.get(&name).cloned(), self.node.me());
+            let looked = tokio::task::spawn_blocking(move || look(&file, before.as_ref(), me)).await;
+            match looked {
+                Ok(Ok(None)) | Err(_) => {}
+                Ok(Ok(Some((now, value)))) => match self.save_file(&name, value, owner).await {
+                    Ok(()) => drop(seen.insert(name, now)),
+                    Err(Failed::Refused(refused)) => {
+                        seen.insert(name, now);
+                        if self.owns_still(owner) {
+                            let text = format!("resource {resource}: {path} cannot move with it: {refused}");
+                            self.node.event(resource, "resource-warning", text);
+                        }
+                    }
+                    Err(Failed::Unknown(why) | Failed::NoLeader(why)) => left = Err(why),
+                },
+                Ok(Err(why)) => {
+                    if seen.insert(name, Seen::Reported) != Some(Seen::Reported) {
+                        self.node.event(resource, "resource-warning", format!("resource {resource}: {why}"));
+                    }
+                }
+            }
+        }
+        left
+    }
+
+    async fn save_file(&self, name: &str, value: Vec<u8>, owner: &Ownership) -> Result<(), Failed> {
+        if self.node.db.read().checkpoints.get(name) == Some(&value) {
+            return Ok(());
+        }
+        let put = Command::CheckpointPut { name: name.to_owned(), value, owner: Some(owner.clone()) };
+        self.proposer.propose(put, PROPOSE_LIMIT).await.map(drop)
+    }
+
+    fn owns_still(&self, owner: &Ownership) -> bool {
+        let db = self.node.db.read();
+        db.groups
+            .get(&owner.group)
+            .is_some_and(|group| group.owner == Some(owner.node) && group.generation == owner.generation)
+    }
 }
 
 fn restore_one(name: &str, kept: &[u8], me: NodeId) -> Result<(), String> {
@@ -203,164 +378,6 @@ fn look_file(path: &Path, seen: Option<&Seen>, me: NodeId) -> Result<Option<(See
         modified_unix_ns: meta.mtime() * 1_000_000_000 + meta.mtime_nsec(),
     };
     Ok(Some((now, head.encode(&bytes))))
-}
-
-/// Saves files that have changed since they were saved, then hands the input in.
-pub(super) fn save_before(
-    engine: &Arc<Engine>,
-    local: &GroupCall,
-    resource: &str,
-    files: Vec<Checkpoint>,
-    input: Input,
-) {
-    let (engine, resource) = (engine.clone(), resource.to_owned());
-    let GroupCall { group, generation, .. } = local.clone();
-    engine.runtime.clone().spawn(async move {
-        let owner = Ownership { group: group.clone(), generation, node: engine.me() };
-        let (mut seen, until) = (BTreeMap::new(), tokio::time::Instant::now() + SAVE_LIMIT);
-        while let Err(why) = save_files(&engine, &resource, &files, &owner, &mut seen).await {
-            if engine.is_stopping() || tokio::time::Instant::now() >= until {
-                let text = format!(
-                    "the files of resource {resource} could not be saved before it left this node; the next \
-                     node may get older versions: {why}"
-                );
-                engine.event(&resource, "resource-warning", text);
-                break;
-            }
-            tokio::time::sleep(SAVE_AGAIN).await;
-        }
-        // With a full queue the resource's own time-out tells.
-        let _full = engine.groups.news.try_send(Message::Saved { group, generation, input: Box::new(input) });
-    });
-}
-
-/// The loop that looks at files of resources that are online here.
-pub(super) async fn keep_checkpoints(engine: Arc<Engine>) {
-    let mut seen: BTreeMap<String, Seen> = BTreeMap::new();
-    while !engine.is_stopping() {
-        let online = with_files(&engine);
-        let known =
-            BTreeSet::from_iter(online.iter().flat_map(|(_, files, _)| files).map(|file| file.key.clone()));
-        seen.retain(|key, _| known.contains(key));
-        for (resource, files, owner) in online {
-            // What could not be told is told next time.
-            let _later = save_files(&engine, &resource, &files, &owner, &mut seen).await;
-        }
-        tokio::time::sleep(LOOK_EVERY).await;
-    }
-}
-
-/// Returns when the database has the passwords that a verb of this resource has changed.
-pub(super) async fn save_passwords(engine: &Engine, resource: &str, verb: &str) -> Result<(), String> {
-    let (files, owner) = {
-        let db = engine.db.read();
-        let share =
-            db.resources.get(resource).filter(|of| of.kind == "FileShare" && share::changes_passwords(verb));
-        let Some(group) = share.and_then(|share| db.groups.get(&share.group)) else { return Ok(()) };
-        let all = db
-            .resources
-            .values()
-            .filter(|of| of.group == group.name)
-            .flat_map(|of| of_resource(engine, &db, of));
-        let files = all
-            .filter(|file| file_server::parse_path(&file.path).is_some())
-            .map(|file| (file.key, file.path));
-        (
-            BTreeMap::from_iter(files),
-            Ownership { group: group.name.clone(), generation: group.generation, node: engine.me() },
-        )
-    };
-    let _turn = engine.groups.saving.lock().await;
-    let unsaved = |why: String| {
-        format!("the change may be lost when the group moves, because the cluster has not stored it: {why}")
-    };
-    for (key, path) in files {
-        let me = engine.me();
-        let looked = tokio::task::spawn_blocking(move || look(&path, None, me)).await;
-        if let Some((_, value)) =
-            looked.map_err(|error| error.to_string()).and_then(|found| found).map_err(unsaved)?
-        {
-            save_file(engine, &key, value, &owner).await.map_err(|failed| unsaved(failed.to_string()))?;
-        }
-    }
-    Ok(())
-}
-
-/// Resources that are online here and have files that follow them.
-fn with_files(engine: &Engine) -> Vec<(String, Vec<Checkpoint>, Ownership)> {
-    if engine.quorum.cut_off().is_some() {
-        return Vec::new();
-    }
-    let db = engine.db.read();
-    let here = |resource: &Resource| {
-        let group = db
-            .groups
-            .get(&resource.group)
-            .filter(|group| group.owner == Some(engine.me()) && group.incarnation == engine.incarnation())?;
-        let files = of_resource(engine, &db, resource);
-        if resource.status.state != ResourceState::Online || files.is_empty() {
-            return None;
-        }
-        let owner = Ownership { group: group.name.clone(), generation: group.generation, node: engine.me() };
-        Some((resource.name.clone(), files, owner))
-    };
-    db.resources.values().filter_map(here).collect()
-}
-
-/// Saves what has changed. The error is one that may pass; what is wrong with a file, or refused, is told and done with.
-async fn save_files(
-    engine: &Engine,
-    resource: &str,
-    files: &[Checkpoint],
-    owner: &Ownership,
-    seen: &mut BTreeMap<String, Seen>,
-) -> Result<(), String> {
-    let mut left = Ok(());
-    for Checkpoint { key, path, .. } in files {
-        let name = key.clone();
-        // A version that was read earlier must not be stored later.
-        let _turn = match file_server::parse_path(path) {
-            Some(_) => Some(engine.groups.saving.lock().await),
-            None => None,
-        };
-        let (file, before, me) = (path.clone(), seen.get(&name).cloned(), engine.me());
-        let looked = tokio::task::spawn_blocking(move || look(&file, before.as_ref(), me)).await;
-        match looked {
-            Ok(Ok(None)) | Err(_) => {}
-            Ok(Ok(Some((now, value)))) => match save_file(engine, &name, value, owner).await {
-                Ok(()) => drop(seen.insert(name, now)),
-                Err(Failed::Refused(refused)) => {
-                    seen.insert(name, now);
-                    if owns_still(engine, owner) {
-                        let text = format!("resource {resource}: {path} cannot move with it: {refused}");
-                        engine.event(resource, "resource-warning", text);
-                    }
-                }
-                Err(Failed::Unknown(why) | Failed::NoLeader(why)) => left = Err(why),
-            },
-            Ok(Err(why)) => {
-                if seen.insert(name, Seen::Reported) != Some(Seen::Reported) {
-                    engine.event(resource, "resource-warning", format!("resource {resource}: {why}"));
-                }
-            }
-        }
-    }
-    left
-}
-
-async fn save_file(engine: &Engine, name: &str, value: Vec<u8>, owner: &Ownership) -> Result<(), Failed> {
-    if engine.db.read().checkpoints.get(name) == Some(&value) {
-        return Ok(());
-    }
-    let put = Command::CheckpointPut { name: name.to_owned(), value, owner: Some(owner.clone()) };
-    engine.proposer.propose(put, PROPOSE_LIMIT).await.map(drop)
-}
-
-fn owns_still(engine: &Engine, owner: &Ownership) -> bool {
-    let db = engine.db.read();
-    db.groups
-        .get(&owner.group)
-        .is_some_and(|group| group.owner == Some(owner.node) && group.generation == owner.generation)
 }
 
 #[cfg(test)]

@@ -5,10 +5,12 @@
 //! memory only. A lost or stale one does no harm beyond a client that waits for its own timeout.
 
 use super::tickle;
-use crate::engine::Engine;
+use crate::network::own_address::address_of;
+use crate::node::LocalNode;
 use crate::node::rpc::AskNode;
 use crate::san::sock_diag;
 use csv_cluster::db::{Resource, ResourceState};
+use csv_net::Peers;
 use csv_node_tools::check::NodeRequest;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -47,38 +49,44 @@ struct Owned {
     checks: u32,
 }
 
-pub(super) fn watch(engine: &Arc<Engine>) {
+pub(crate) fn watch(node: &LocalNode, clients: Arc<Clients>, peers: Peers) {
     let mut owned: BTreeMap<String, Owned> = BTreeMap::new();
-    engine.repeat("clients", move |engine| {
-        let engine = engine.upgrade().filter(|engine| !engine.is_stopping())?;
-        let online = online_addresses(&engine);
+    node.repeat("clients", move |node| {
+        let online = online_addresses(node, &clients);
         owned.retain(|resource, _| online.contains_key(resource));
         let established =
             if online.is_empty() { Vec::new() } else { sock_diag::established().unwrap_or_default() };
         for (resource, addr) in online {
             let of = owned.entry(resource.clone()).or_insert_with(|| {
-                let inherited = engine.groups.clients.0.lock().remove(&resource).unwrap_or_default();
+                let inherited = clients.0.lock().remove(&resource).unwrap_or_default();
                 Owned { inherited, published: Vec::new(), checks: 0 }
             });
-            of.check(&engine, &resource, addr, &established);
+            of.check(node, &peers, &resource, addr, &established);
         }
-        Some(CHECK_EVERY)
+        CHECK_EVERY
     });
 }
 
-fn online_addresses(engine: &Engine) -> BTreeMap<String, IpAddr> {
-    let db = engine.db.read();
-    engine.groups.clients.0.lock().retain(|resource, _| db.resources.contains_key(resource));
+fn online_addresses(node: &LocalNode, clients: &Clients) -> BTreeMap<String, IpAddr> {
+    let db = node.db.read();
+    clients.0.lock().retain(|resource, _| db.resources.contains_key(resource));
     let here = |resource: &Resource| {
         let is_here = resource.status.state == ResourceState::Online
-            && db.groups.get(&resource.group)?.owner == Some(engine.me());
-        Some((resource.name.clone(), crate::network::own_address::address_of(resource).filter(|_| is_here)?))
+            && db.groups.get(&resource.group)?.owner == Some(node.me());
+        Some((resource.name.clone(), address_of(resource).filter(|_| is_here)?))
     };
     db.resources.values().filter_map(here).collect()
 }
 
 impl Owned {
-    fn check(&mut self, engine: &Arc<Engine>, resource: &str, addr: IpAddr, established: &Connections) {
+    fn check(
+        &mut self,
+        local: &LocalNode,
+        peers: &Peers,
+        resource: &str,
+        addr: IpAddr,
+        established: &Connections,
+    ) {
         if self.checks >= TICKLE_CHECKS {
             self.inherited.clear();
         }
@@ -88,13 +96,11 @@ impl Owned {
         }
         let connections = clients_of(addr, established, &self.inherited);
         if connections != self.published || self.checks.is_multiple_of(RESEND_CHECKS) {
-            for node in
-                engine.peers.status().into_iter().filter(|(_, peer)| peer.connected).map(|(node, _)| node)
-            {
+            for (node, _) in peers.status().into_iter().filter(|(_, peer)| peer.connected) {
                 let request =
                     NodeRequest::Clients { resource: resource.to_owned(), connections: connections.clone() };
-                let sender = engine.clone();
-                engine.runtime.spawn(async move { sender.peers.ask::<()>(node, request, SEND_LIMIT).await });
+                let peers = peers.clone();
+                local.runtime.spawn(async move { peers.ask::<()>(node, request, SEND_LIMIT).await });
             }
             self.published = connections;
         }

@@ -1,13 +1,16 @@
 //! The driver: one thread that has everything of the groups of this node in its hands.
 
+use super::availability::Sources;
+use super::checkpoints::Checkpoints;
 use super::hosts::Hosts;
 use super::incoming::Incoming;
 use super::needs::{Needs, has_same_files};
-use super::processes::Processes;
+use super::processes::Launcher;
 use super::spec::{node_info, resources_of, spec_of};
-use super::{CallKind, Caller, GroupCall, Message, Observed, Request, checkpoints};
-use crate::engine::Engine;
-use crate::node::clock::{boot_ms, unix_ms};
+use super::{CallKind, Caller, GroupCall, Groups, Message, Observed, Request, migrate};
+use crate::node::forwarder::local_kind;
+use crate::node::proposer::Proposer;
+use crate::node::{Callback, LocalNode};
 use csv_cluster::db::{EventKind, Group, GroupState};
 use csv_cluster::groups::leftovers::Leftovers;
 use csv_cluster::groups::local::{Config, Effect, Input, LocalGroup, Now, Outcome, Wait, Waits};
@@ -74,13 +77,27 @@ enum Membership {
     Out(String),
 }
 
-/// See the module.
+/// What the driver drives, besides the database.
+pub(super) struct Ports {
+    pub(super) launcher: Box<dyn Launcher>,
+    pub(super) volumes: Sources,
+    pub(super) checkpoints: Arc<Checkpoints>,
+    /// Starts a live migration, which ends with [`Message::MoveEnded`].
+    pub(super) migrate: Box<dyn Fn(migrate::Order) + Send>,
+}
+
 pub(super) struct Driver {
-    pub(super) engine: Arc<Engine>,
-    heard: Receiver<Message>,
+    pub(super) node: LocalNode,
+    pub(super) proposer: Proposer,
+    pub(super) groups: Arc<Groups>,
+    pub(super) checkpoints: Arc<Checkpoints>,
+    pub(super) migrate: Box<dyn Fn(migrate::Order) + Send>,
+    volumes: Sources,
+    report_changed: Callback,
+    inbox: Receiver<Message>,
     changes: watch::Receiver<u64>,
     pub(super) hosts: Hosts,
-    pub(super) node: NodeInfo,
+    pub(super) info: NodeInfo,
     pub(super) driven: BTreeMap<String, OwnedGroup>,
     pub(super) incoming: BTreeMap<String, Incoming>,
     pub(super) leftovers: Leftovers,
@@ -108,14 +125,27 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    pub(super) fn new(engine: Arc<Engine>, heard: Receiver<Message>) -> Driver {
-        let launcher = Processes::new(engine.config.run_dir.clone(), engine.groups.news.clone());
-        let hosts = Hosts::new(Box::new(launcher), engine.clock.clone());
+    pub(super) fn new(
+        proposer: Proposer,
+        groups: Arc<Groups>,
+        inbox: Receiver<Message>,
+        ports: Ports,
+        report_changed: Callback,
+    ) -> Driver {
+        let Ports { launcher, volumes, checkpoints, migrate } = ports;
+        let node = volumes.node.clone();
         Driver {
-            changes: engine.db.changes(),
-            node: node_info(&engine),
-            hosts,
-            heard,
+            changes: node.db.changes(),
+            info: node_info(&node),
+            hosts: Hosts::new(launcher, node.clock.clone()),
+            node,
+            proposer,
+            groups,
+            checkpoints,
+            migrate,
+            volumes,
+            report_changed,
+            inbox,
             driven: BTreeMap::new(),
             incoming: BTreeMap::new(),
             leftovers: Leftovers::default(),
@@ -132,38 +162,39 @@ impl Driver {
             leased: None,
             moves_failed: BTreeMap::new(),
             migrating: BTreeSet::new(),
-            engine,
         }
     }
 
     /// Until the engine ends. Hosts outlive it.
     pub(super) fn run(mut self) {
-        for wrong in self.hosts.adopt_all(&self.node) {
+        for wrong in self.hosts.adopt_all(&self.info) {
             self.event("", EventKind::ResourceHostEnded, wrong);
         }
-        while !self.engine.is_stopping() {
-            match self.heard.recv_timeout(self.wait()) {
-                Ok(news) => self.take(news),
+        while !self.node.is_stopping() {
+            match self.inbox.recv_timeout(self.wait()) {
+                Ok(message) => self.take(message),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            for _ in 0..MESSAGES_PER_ROUND {
-                let Ok(news) = self.heard.try_recv() else { break };
-                self.take(news);
-            }
-            self.look();
+            self.round();
         }
     }
 
-    pub(super) fn now() -> Now {
-        Now { now_ms: boot_ms(), at_unix_ms: unix_ms() }
+    /// Handles the messages that wait, and compares the groups with the database.
+    pub(super) fn round(&mut self) {
+        for _ in 0..MESSAGES_PER_ROUND {
+            let Ok(message) = self.inbox.try_recv() else { break };
+            self.take(message);
+        }
+        self.look();
     }
 
     fn wait(&self) -> Duration {
-        let now_ms = Self::now().now_ms;
+        let now_ms = self.node.clock.boot_ms();
         let deadlines = self.driven.values().filter_map(|driven| driven.local.next_deadline());
         let next_ms = deadlines.min().map(|at| at.saturating_sub(now_ms).max(1));
-        let lease = LEASE_EVERY.saturating_sub(self.leased.map_or(LEASE_EVERY, |at| at.elapsed()));
+        let lease =
+            LEASE_EVERY.saturating_sub(self.leased.map_or(LEASE_EVERY, |at| self.node.clock.since(at)));
         next_ms.map_or(lease, |ms| lease.min(Duration::from_millis(ms)))
     }
 
@@ -182,7 +213,9 @@ impl Driver {
         if self.stale {
             self.review_paused();
         }
-        if self.leased.is_none_or(|at| at.elapsed() >= LEASE_EVERY) || membership != self.membership {
+        if self.leased.is_none_or(|at| self.node.clock.since(at) >= LEASE_EVERY)
+            || membership != self.membership
+        {
             self.extend_leases(&membership);
         }
         self.membership = membership;
@@ -208,13 +241,13 @@ impl Driver {
     }
 
     fn membership_now(&self) -> Membership {
-        if self.engine.quorum.is_starting() {
+        if self.node.quorum.is_starting() {
             return Membership::Starting;
         }
-        if let Some(why) = self.engine.quorum.cut_off() {
+        if let Some(why) = self.node.quorum.cut_off() {
             return Membership::Out(why);
         }
-        if self.engine.is_up() {
+        if self.node.is_up() {
             Membership::In
         } else {
             Membership::Out("the cluster has declared this node down".into())
@@ -223,13 +256,13 @@ impl Driver {
 
     /// Until the moment at which this node stops if it hears nothing more.
     pub(super) fn lease_ms(&self) -> u64 {
-        let limit_ms = u64::try_from(self.engine.contact_limit().as_millis()).unwrap_or(0);
-        let last = self.engine.quorum.last_contact();
-        last.map_or(0, |at_ms| (at_ms + limit_ms).saturating_sub(self.engine.quorum.now_ms()))
+        let limit_ms = u64::try_from(self.node.contact_limit().as_millis()).unwrap_or(0);
+        let last = self.node.quorum.last_contact();
+        last.map_or(0, |at_ms| (at_ms + limit_ms).saturating_sub(self.node.quorum.now_ms()))
     }
 
     fn extend_leases(&mut self, membership: &Membership) {
-        self.leased = Some(Instant::now());
+        self.leased = Some(self.node.clock.now());
         match membership {
             Membership::In => self.hosts.lease(self.lease_ms()),
             Membership::Starting | Membership::Out(_) => self.hosts.ping(),
@@ -239,8 +272,8 @@ impl Driver {
         }
     }
 
-    fn take(&mut self, news: Message) {
-        match news {
+    fn take(&mut self, message: Message) {
+        match message {
             Message::Wake => {}
             Message::Host { id, event } if self.hosts.knows(id) => match event {
                 HostEvent::Said(said) => self.hear(id, said),
@@ -297,7 +330,7 @@ impl Driver {
         match what {
             Request::Open { spec, own_host } => {
                 let lease_ms = self.lease_ms();
-                self.hosts.open(*spec, false, own_host, lease_ms, &self.node, Caller::External(reply));
+                self.hosts.open(*spec, false, own_host, lease_ms, &self.info, Caller::External(reply));
             }
             Request::Call { resource, entry } => self.hosts.call(&resource, entry, Caller::External(reply)),
         }
@@ -323,14 +356,14 @@ impl Driver {
 
     fn catch_up(&mut self) {
         self.stale = true;
-        if self.catching_up.is_some_and(|at| at.elapsed() < CATCH_UP_EVERY) {
+        if self.catching_up.is_some_and(|at| self.node.clock.since(at) < CATCH_UP_EVERY) {
             return;
         }
-        self.catching_up = Some(Instant::now());
-        let engine = self.engine.clone();
-        self.engine.runtime.spawn(async move {
-            let done = engine.proposer.catch_up().await;
-            let _full = engine.groups.news.try_send(Message::CaughtUp(done));
+        self.catching_up = Some(self.node.clock.now());
+        let (proposer, groups) = (self.proposer.clone(), self.groups.clone());
+        self.node.runtime.spawn(async move {
+            let done = proposer.catch_up().await;
+            let _full = groups.messages.try_send(Message::CaughtUp(done));
         });
     }
 
@@ -401,7 +434,7 @@ impl Driver {
     /// Tells each group what its resources have to wait for. Groups whose volumes are back start by priority, a few at a time.
     fn follow_volumes(&mut self) {
         let most = {
-            let db = self.engine.db.read();
+            let db = self.node.db.read();
             if db.resources.is_empty() && self.driven.is_empty() {
                 return;
             }
@@ -412,12 +445,12 @@ impl Driver {
             active.filter_map(|driven| Some((driven.config.as_ref()?, &driven.local))).collect();
         groups.sort_by_key(|(config, _)| Reverse(config.group.policy.priority));
         let resources = groups.iter().flat_map(|(config, _)| config.resources.keys()).collect();
-        self.needs.refresh(&self.engine, &resources);
+        self.needs.refresh(&self.volumes, &resources);
         let mut free =
             most.saturating_sub(self.driven.values().filter(|driven| driven.is_starting()).count());
         let mut changed = Vec::new();
         for (config, local) in groups {
-            let waits = local.in_turn(self.needs.waits(&self.engine, config), &mut free);
+            let waits = local.in_turn(self.needs.waits(&self.volumes, config), &mut free);
             if waits != *local.waits() {
                 changed.push((config.group.name.clone(), waits));
             }
@@ -431,19 +464,19 @@ impl Driver {
     fn report_waiting(&self) {
         let waiting = self.driven.iter().filter(|(_, driven)| driven.local.waits_for_volume());
         let waiting: BTreeSet<String> = waiting.map(|(name, _)| name.clone()).collect();
-        let before = std::mem::replace(&mut *self.engine.groups.waiting.lock(), waiting.clone());
+        let before = std::mem::replace(&mut *self.groups.waiting.lock(), waiting.clone());
         let mut paused = self.paused.groups();
         paused.extend(self.arrived_groups());
-        let paused_before = std::mem::replace(&mut *self.engine.groups.paused.lock(), paused.clone());
+        let paused_before = std::mem::replace(&mut *self.groups.paused.lock(), paused.clone());
         if before != waiting || paused_before != paused {
-            self.engine.report_changed();
+            (self.report_changed)();
         }
     }
 
     /// Groups that this node owns, by the database.
     fn mine(&self) -> BTreeMap<String, Config> {
-        let (me, incarnation) = (self.engine.me(), self.engine.incarnation());
-        let db = self.engine.db.read();
+        let (me, incarnation) = (self.node.me(), self.node.incarnation());
+        let db = self.node.db.read();
         let own = |group: &&Group| {
             group.owner == Some(me) && group.incarnation == incarnation && group.state.owned()
         };
@@ -453,7 +486,7 @@ impl Driver {
     }
 
     fn tick(&mut self) {
-        let now_ms = Self::now().now_ms;
+        let now_ms = self.node.clock.boot_ms();
         let due = |driven: &OwnedGroup| driven.local.next_deadline().is_some_and(|at_ms| at_ms <= now_ms);
         let names: Vec<String> =
             self.driven.iter().filter(|(_, driven)| due(driven)).map(|(name, _)| name.clone()).collect();
@@ -482,7 +515,8 @@ impl Driver {
     pub(super) fn feed(&mut self, name: &str, input: Input) {
         let Some(driven) = self.driven.get_mut(name) else { return };
         let mut effects = Vec::new();
-        driven.local.step(Self::now(), input, &mut effects);
+        let now = Now { now_ms: self.node.clock.boot_ms(), at_unix_ms: self.node.clock.unix_ms() };
+        driven.local.step(now, input, &mut effects);
         let generation = driven.local.generation();
         for effect in effects {
             self.carry_out(name, generation, effect);
@@ -537,7 +571,7 @@ impl Driver {
 
     fn open(&mut self, local: &GroupCall, resource: &str, adopt: bool, own_host: bool) {
         let spec = {
-            let db = self.engine.db.read();
+            let db = self.node.db.read();
             let config = self.driven.get(&local.group).and_then(|driven| driven.config.as_ref());
             config.and_then(|config| {
                 let of = config.resources.get(resource)?;
@@ -566,7 +600,7 @@ impl Driver {
             None if adopt => Caller::Group(local.clone(), CallKind::Adopt),
             None => Caller::Group(local.clone(), CallKind::Open),
         };
-        self.hosts.open(spec, adopt, own_host, lease_ms, &self.node, caller);
+        self.hosts.open(spec, adopt, own_host, lease_ms, &self.info, caller);
     }
 
     /// Files that follow the resource come first.
@@ -574,7 +608,7 @@ impl Driver {
         match Some(self.files(&local.group, &resource)).filter(|files| !files.is_empty()) {
             None => self.hosts.call(&resource, Entry::Online, Caller::Group(local, CallKind::Online)),
             Some(files) => {
-                checkpoints::restore(&self.engine, &local, files);
+                self.checkpoints.clone().restore(&local, files);
                 self.restoring.push((local, resource));
             }
         }
@@ -594,34 +628,34 @@ impl Driver {
     }
 
     pub(super) fn event(&self, subject: &str, kind: EventKind, text: String) {
-        self.engine.event(subject, crate::node::forwarder::local_kind(kind), text);
+        self.node.event(subject, local_kind(kind), text);
     }
 
     fn publish(&mut self) {
-        let told: BTreeMap<String, Observed> = self
+        let observed: BTreeMap<String, Observed> = self
             .driven
             .iter()
             .filter(|(_, driven)| !driven.stopped && driven.config.is_some())
             .map(|(name, driven)| {
                 let local = &driven.local;
-                let told = Observed {
+                let observed = Observed {
                     generation: local.generation(),
                     state: local.state(),
                     resources: local.statuses(),
                     released: local.release_done(),
                 };
-                (name.clone(), told)
+                (name.clone(), observed)
             })
             .collect();
-        let groups = &self.engine.groups;
-        let news = {
-            let mut before = groups.told.lock();
-            let news = *before != told;
-            *before = told;
-            news
+        let groups = &self.groups;
+        let has_changed = {
+            let mut before = groups.observed.lock();
+            let has_changed = *before != observed;
+            *before = observed;
+            has_changed
         };
-        if news {
-            groups.tell.notify_one();
+        if has_changed {
+            groups.observed_changed.notify_one();
         }
         let looked = self.membership != Membership::Starting && self.leftovers.all_found();
         let halted = looked && self.driven.is_empty() && !self.anything_left();

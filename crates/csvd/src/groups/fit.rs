@@ -1,6 +1,6 @@
 //! Checks which VMs and services this node can run, for its report.
 
-use crate::engine::Engine;
+use crate::node::{Callback, LocalNode};
 use csv_cluster::db::{ClusterDb, Resource, VolumeState};
 use csv_cluster::groups::fit::{Fit, cpu_models_key, machine_types_key, recorded};
 use csv_vm::files::{Location, Locator};
@@ -79,14 +79,14 @@ impl FitWatch {
     }
 
     /// The files that VMs need outside the volumes, except those on a disk that moves with its VM.
-    fn local_files(&self, engine: &Engine) -> Vec<PathBuf> {
-        let db = engine.db.read();
+    fn local_files(&self, node: &LocalNode) -> Vec<PathBuf> {
+        let db = node.db.read();
         let mounts = db
             .resources
             .values()
             .filter(|of| of.kind == "PhysicalDisk")
             .filter_map(|disk| disk.properties.get("mount"));
-        let shared = Vec::from_iter(mounts.map(PathBuf::from).chain([engine.config.mount_dir.clone()]));
+        let shared = Vec::from_iter(mounts.map(PathBuf::from).chain([node.config.mount_dir.clone()]));
         drop(db);
         let machines = self.machines.lock();
         let files = machines
@@ -97,25 +97,25 @@ impl FitWatch {
     }
 }
 
-pub(super) async fn watch(engine: Arc<Engine>) {
-    let own = engine.clone();
-    if let Err(error) = std::thread::Builder::new().name("vm-files".into()).spawn(move || watch_files(&own)) {
+pub(crate) async fn watch(node: LocalNode, fit: Arc<FitWatch>, report_changed: Callback) {
+    let (thread, own) = (std::thread::Builder::new().name("vm-files".into()), (node.clone(), fit.clone()));
+    if let Err(error) = thread.spawn(move || watch_files(&own.0, &own.1)) {
         tracing::warn!(%error, "cannot check the files of VMs");
     }
-    let mut changes = engine.db.changes();
-    while !engine.is_stopping() {
-        let report = engine.groups.fit.check(&engine.db.read(), &engine.config.node);
-        *engine.groups.fit.report.lock() = Some(report);
-        engine.report_changed();
+    let mut changes = node.db.changes();
+    while !node.is_stopping() {
+        let report = fit.check(&node.db.read(), &node.config.node);
+        *fit.report.lock() = Some(report);
+        report_changed();
         tokio::time::sleep(PAUSE).await;
         let _due = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
     }
 }
 
-fn watch_files(engine: &Engine) {
-    let (watch, mut read) = (&engine.groups.fit, None::<(Instant, Vec<u64>)>);
-    while !engine.is_stopping() {
-        let db = engine.db.read();
+fn watch_files(node: &LocalNode, watch: &FitWatch) {
+    let mut read = None::<(Instant, Vec<u64>)>;
+    while !node.is_stopping() {
+        let db = node.db.read();
         let volumes = db
             .volumes
             .values()
@@ -124,9 +124,9 @@ fn watch_files(engine: &Engine) {
         let is_domain = |of: &&Resource| of.is_machine() && of.properties.contains_key("definition");
         let domains = Vec::from_iter(db.resources.values().filter(is_domain).cloned());
         drop(db);
-        let locator = Locator::new(&engine.config.mount_dir, &volumes, &|_| {});
+        let locator = Locator::new(&node.config.mount_dir, &volumes, &|_| {});
         let is_missing = |path: &PathBuf| matches!(locator.locate(path), Location::Local(real) if !real.try_exists().unwrap_or(true));
-        let missing = watch.local_files(engine).into_iter().filter(is_missing).collect();
+        let missing = watch.local_files(node).into_iter().filter(is_missing).collect();
         watch.files.lock().missing = missing;
         let revisions = Vec::from_iter(domains.iter().map(|vm| vm.revision));
         // A lack that is remedied by an edit of the definition must not outlast the next start.

@@ -1,6 +1,8 @@
 //! Pings the guest agents that other groups wait for ([`csv_cluster::groups::start_order`]), and reports those that respond.
 
-use crate::engine::Engine;
+use super::Groups;
+use crate::node::proposer::Proposer;
+use crate::node::{Callback, LocalNode};
 use csv_cluster::groups::start_order::awaited_agents;
 use csv_vm::PING_AGENT;
 use std::collections::BTreeMap;
@@ -10,30 +12,28 @@ use std::time::Duration;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const PING_LIMIT: Duration = Duration::from_secs(10);
 
-pub(super) async fn watch(engine: Arc<Engine>) {
-    while !engine.is_stopping() {
-        let awaited = {
-            let db = engine.db.read();
-            awaited_agents(&db, engine.me(), engine.proposer.cluster_ms())
-        };
+pub(super) async fn watch(
+    node: LocalNode,
+    proposer: Proposer,
+    groups: Arc<Groups>,
+    report_changed: Callback,
+) {
+    while !node.is_stopping() {
+        let awaited = awaited_agents(&node.db.read(), node.me(), proposer.cluster_ms());
         let mut pings = tokio::task::JoinSet::new();
         for (group, (generation, vms)) in awaited {
-            let engine = engine.clone();
+            let groups = groups.clone();
             pings.spawn(async move {
                 for vm in vms {
-                    engine
-                        .groups
-                        .control(&vm, PING_AGENT.0, serde_json::Value::Null, PING_LIMIT)
-                        .await
-                        .ok()?;
+                    groups.control(&vm, PING_AGENT.0, serde_json::Value::Null, PING_LIMIT).await.ok()?;
                 }
                 Some((group, generation))
             });
         }
         let ready: BTreeMap<String, u64> = pings.join_all().await.into_iter().flatten().collect();
-        let has_changed = std::mem::replace(&mut *engine.groups.ready.lock(), ready.clone()) != ready;
+        let has_changed = std::mem::replace(&mut *groups.ready.lock(), ready.clone()) != ready;
         if has_changed {
-            engine.report_changed();
+            report_changed();
         }
         tokio::time::sleep(CHECK_EVERY).await;
     }

@@ -105,16 +105,15 @@ impl Driver {
         };
         if doing == CallKind::Offline && self.saves(local, resource) {
             let files = self.files(&local.group, resource);
-            return checkpoints::save_before(&self.engine, local, resource, files, input);
+            return self.checkpoints.clone().save_before(local, resource, files, input);
         }
         self.later(local, input);
     }
 
     pub(super) fn files(&self, group: &str, resource: &str) -> Vec<checkpoints::Checkpoint> {
         let config = self.driven.get(group).and_then(|driven| driven.config.as_ref());
-        config
-            .and_then(|config| config.resources.get(resource))
-            .map_or_else(Vec::new, |of| checkpoints::of_resource(&self.engine, &self.engine.db.read(), of))
+        let Some(of) = config.and_then(|config| config.resources.get(resource)) else { return Vec::new() };
+        checkpoints::of_resource(&self.node.config.state_dir, &self.node.db.read(), of)
     }
 
     fn saves(&self, local: &GroupCall, resource: &str) -> bool {
@@ -241,7 +240,7 @@ impl Driver {
     /// Those of groups are told in one word with the rest.
     fn forget_calls(&mut self, lost: &Lost, why: &str) {
         for resource in &lost.resources {
-            self.leftovers.lost(resource, Self::now().now_ms);
+            self.leftovers.lost(resource, self.node.clock.boot_ms());
             self.paused.release(resource);
             self.stale = true;
         }

@@ -56,9 +56,9 @@ fn has_come(db: &ClusterDb, group: &str, generation: u64, to: NodeId) -> bool {
 impl Driver {
     pub(super) fn expect(&mut self, group: String, generation: u64, paused: Option<String>, reply: Reply) {
         let resources: Option<BTreeSet<String>> = {
-            let db = self.engine.db.read();
+            let db = self.node.db.read();
             let names = db.resources.values().filter(|of| of.group == group).map(|of| of.name.clone());
-            comes(&db, &group, generation, self.engine.me()).then(|| names.collect())
+            comes(&db, &group, generation, self.node.me()).then(|| names.collect())
         };
         let answer = match resources {
             None => Err(format!("group {group} is not moving to this node")),
@@ -83,8 +83,7 @@ impl Driver {
 
     /// Whether this node still waits for the group, which it does not own yet.
     pub(super) fn expects(&self, group: &str, generation: u64) -> bool {
-        self.has_incoming(group, generation)
-            && comes(&self.engine.db.read(), group, generation, self.engine.me())
+        self.has_incoming(group, generation) && comes(&self.node.db.read(), group, generation, self.node.me())
     }
 
     fn has_incoming(&self, group: &str, generation: u64) -> bool {
@@ -104,9 +103,9 @@ impl Driver {
 
     /// The groups that were handed over to an earlier incarnation of this node before it could resume their guests.
     pub(super) fn arrived_groups(&self) -> Vec<(String, u64)> {
-        let (db, incarnation) = (self.engine.db.read(), self.engine.incarnation());
+        let (db, incarnation) = (self.node.db.read(), self.node.incarnation());
         let waits = |(name, incoming): &(&String, &Incoming)| {
-            has_come(&db, name, incoming.generation, self.engine.me())
+            has_come(&db, name, incoming.generation, self.node.me())
                 && db
                     .groups
                     .get(*name)
@@ -121,8 +120,8 @@ impl Driver {
 
     /// Forgets moves that were given up.
     pub(super) fn check_incoming(&mut self) {
-        let me = self.engine.me();
-        let db = self.engine.db.read();
+        let me = self.node.me();
+        let db = self.node.db.read();
         self.incoming.retain(|group, incoming| {
             let generation = incoming.generation;
             comes(&db, group, generation, me) || has_come(&db, group, generation, me)
@@ -131,8 +130,8 @@ impl Driver {
 
     /// Moves to this node that an earlier csvd got ready for.
     pub(super) fn find_incoming(&mut self) {
-        let me = self.engine.me();
-        let db = self.engine.db.read();
+        let me = self.node.me();
+        let db = self.node.db.read();
         for (name, group) in &db.groups {
             let live = matches!(&group.state, GroupState::Releasing { to: Some(to), how: MoveKind::Live, .. } if *to == me);
             if !live || self.driven.contains_key(name) || self.incoming.contains_key(name) {

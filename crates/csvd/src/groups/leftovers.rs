@@ -35,7 +35,7 @@ impl Driver {
             .map(String::as_str)
             .collect();
         let open = self.hosts.open_resources().cloned().collect();
-        let begun = self.leftovers.begin(Self::now().now_ms, &open, |resource| {
+        let begun = self.leftovers.begin(self.node.clock.boot_ms(), &open, |resource| {
             driven.contains(resource) || self.paused.contains(resource)
         });
         for (resource, step) in begun {
@@ -46,8 +46,8 @@ impl Driver {
 
     /// Resources of the database of which a host has left a note.
     fn find_notes(&self) -> BTreeSet<String> {
-        let db = self.engine.db.read();
-        let run_dir = &self.engine.config.run_dir;
+        let db = self.node.db.read();
+        let run_dir = &self.node.config.run_dir;
         let noted = |name: &&String| csv_resource_host::host::state_file(run_dir, name).exists();
         db.resources.keys().filter(|name| !self.paused.contains(name)).filter(noted).cloned().collect()
     }
@@ -62,7 +62,7 @@ impl Driver {
 
     fn open_leftover(&mut self, resource: &str) {
         let spec = {
-            let db = self.engine.db.read();
+            let db = self.node.db.read();
             db.resources.get(resource).and_then(|of| {
                 let group = db.groups.get(&of.group)?;
                 let resources = resources_of(&db, &of.group);
@@ -72,7 +72,7 @@ impl Driver {
         match spec {
             Some(spec) => {
                 let lease_ms = self.lease_ms();
-                self.hosts.open(spec, false, false, lease_ms, &self.node, Caller::Leftover(Step::Open));
+                self.hosts.open(spec, false, false, lease_ms, &self.info, Caller::Leftover(Step::Open));
             }
             // It was removed, which it only is when it is offline.
             None => self.leftovers.spare(resource),
@@ -81,7 +81,7 @@ impl Driver {
 
     pub(super) fn leftover_answered(&mut self, resource: &str, step: Step, outcome: &Outcome) {
         let is_done = matches!(outcome, Outcome::Done(_));
-        match self.leftovers.answered(resource, step, is_done, Self::now().now_ms) {
+        match self.leftovers.answered(resource, step, is_done, self.node.clock.boot_ms()) {
             Next::Ask(step) => self.ask_leftover(resource, step),
             Next::Ended => self.hosts.left(resource),
             // The host has finished a close that the previous csvd asked for.

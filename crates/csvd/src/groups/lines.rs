@@ -125,14 +125,14 @@ impl Lines {
     }
 }
 
-impl Groups {
+impl Lines {
     /// Answers with what was read, in Base64.
-    pub(super) async fn use_line(&self, step: LineStep) -> Result<String> {
+    pub(super) async fn execute(self: &Arc<Self>, groups: &Groups, step: LineStep) -> Result<String> {
         match step {
             LineStep::Open { id, machine, kind } => {
                 let serial_of = (kind == LineKind::Serial).then(|| machine.clone());
-                self.lines.await_free(serial_of.as_ref()).await?;
-                let paths = self
+                self.await_free(serial_of.as_ref()).await?;
+                let paths = groups
                     .control(&machine, "paths", serde_json::json!({}), STEP_LIMIT)
                     .await
                     .map_err(|why| anyhow!("{machine}: {why}"))?;
@@ -147,21 +147,19 @@ impl Groups {
                 let fd = timeout(STEP_LIMIT, connect(address))
                     .await?
                     .with_context(|| format!("{machine} is not responding at {address}"))?;
-                self.lines.add(id, fd, serial_of)?;
+                self.add(id, fd, serial_of)?;
             }
             LineStep::Read { id } => {
-                return Ok(
-                    BASE64.encode(self.lines.get(id)?.read().await.inspect_err(|_| self.lines.close(id))?)
-                );
+                return Ok(BASE64.encode(self.get(id)?.read().await.inspect_err(|_| self.close(id))?));
             }
             LineStep::Write { id, base64 } => {
                 let bytes = BASE64.decode(base64).context("the input is not valid Base64")?;
-                timeout(STEP_LIMIT, self.lines.get(id)?.write(&bytes))
+                timeout(STEP_LIMIT, self.get(id)?.write(&bytes))
                     .await
                     .context("the guest is not accepting input")??;
             }
-            LineStep::Close { id } if self.lines.get(id).is_err() => return Ok(LineStep::NOT_OPEN.to_owned()),
-            LineStep::Close { id } => self.lines.close(id),
+            LineStep::Close { id } if self.get(id).is_err() => return Ok(LineStep::NOT_OPEN.to_owned()),
+            LineStep::Close { id } => self.close(id),
         }
         Ok(String::new())
     }

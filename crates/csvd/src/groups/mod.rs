@@ -20,18 +20,18 @@
 //! * **Volumes.** A resource starts only when the volumes that hold its files are available here (`needs`).
 //! * This node takes a new incarnation only when nothing of any group runs ([`Groups::is_quiet`]).
 
-mod availability;
+pub(crate) mod availability;
 mod checkpoints;
-mod clients;
+pub(crate) mod clients;
 mod driver;
-mod fit;
+pub(crate) mod fit;
 mod guest_agents;
 mod host_events;
 mod hosts;
 mod incoming;
 mod leftovers;
 mod lines;
-pub(crate) mod migrate;
+mod migrate;
 mod needs;
 mod paused;
 pub(crate) mod processes;
@@ -43,16 +43,24 @@ mod status;
 mod tickle;
 mod user_files;
 
-use crate::engine::Engine;
+use crate::node::Callback;
+use crate::node::forwarder::EventForwarder;
 use anyhow::{Context, Result};
+use availability::Sources;
+use csv_cluster::failover::NodeReport;
 use csv_cluster::groups::local::Input;
 use csv_node_tools::groups::MoveProgress;
 use csv_resource_host::api::Spec;
 use csv_resource_host::client::HostEvent;
 use csv_resource_host::protocol::Entry;
+use driver::{Driver, Ports};
 use hosts::HostId;
+use migrate::Migration;
 use parking_lot::Mutex;
+use processes::Processes;
 use serde_json::Value;
+use service::GroupService;
+use status::Publisher;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -163,89 +171,66 @@ struct Observed {
 
 /// See the module.
 pub(crate) struct Groups {
-    news: SyncSender<Message>,
+    messages: SyncSender<Message>,
     /// Until the driver has it.
-    heard: Mutex<Option<Receiver<Message>>>,
-    told: Mutex<BTreeMap<String, Observed>>,
-    tell: Notify,
+    inbox: Mutex<Option<Receiver<Message>>>,
+    observed: Mutex<BTreeMap<String, Observed>>,
+    observed_changed: Notify,
     /// Nothing of any group is left here.
     quiet: watch::Sender<bool>,
     /// Nothing is left here but paused guests.
     halted: AtomicBool,
     /// [`Groups::stop_all`] was called.
     finishing: AtomicBool,
-    pub(crate) fit: fit::FitWatch,
     /// The groups of paused guests, for this node's report.
-    pub(crate) paused: Mutex<BTreeMap<String, u64>>,
+    paused: Mutex<BTreeMap<String, u64>>,
     /// Groups whose guest agents respond, with their generations, for this node's report.
-    pub(crate) ready: Mutex<BTreeMap<String, u64>>,
-    pub(crate) clients: clients::Clients,
+    ready: Mutex<BTreeMap<String, u64>>,
     /// Some group is driven here.
     driving: watch::Sender<bool>,
     /// Groups that wait for a volume, for this node's report.
-    pub(crate) waiting: Mutex<BTreeSet<String>>,
+    waiting: Mutex<BTreeSet<String>>,
     /// What moves while it runs, by group.
     moving: Mutex<BTreeMap<String, MoveProgress>>,
     /// Groups among those whose move an administrator has cancelled.
     cancelled_moves: watch::Sender<BTreeSet<String>>,
-    lines: Arc<lines::Lines>,
-    /// Held from reading the passwords of a file server until they are stored.
-    saving: tokio::sync::Mutex<()>,
-    /// How busy this machine is.
-    pub(crate) load: crate::engine::load::Load,
 }
 
 impl Groups {
     pub(crate) fn new() -> Groups {
-        let (news, heard) = sync_channel(MESSAGES_MAX);
+        let (messages, inbox) = sync_channel(MESSAGES_MAX);
         Groups {
-            news,
-            heard: Mutex::new(Some(heard)),
-            told: Mutex::default(),
-            tell: Notify::new(),
+            messages,
+            inbox: Mutex::new(Some(inbox)),
+            observed: Mutex::default(),
+            observed_changed: Notify::new(),
             quiet: watch::Sender::new(false),
             halted: AtomicBool::new(false),
             finishing: AtomicBool::new(false),
-            fit: fit::FitWatch::default(),
             paused: Mutex::default(),
             ready: Mutex::default(),
-            clients: clients::Clients::default(),
             driving: watch::Sender::new(false),
             waiting: Mutex::default(),
             moving: Mutex::default(),
             cancelled_moves: watch::Sender::default(),
-            lines: Arc::default(),
-            saving: tokio::sync::Mutex::default(),
-            load: crate::engine::load::Load::default(),
         }
     }
 
-    /// Starts the threads and tasks.
-    pub(crate) fn start(&self, engine: &Arc<Engine>) -> Result<()> {
-        let heard = self.heard.lock().take().context("groups are started once")?;
-        let driven = engine.clone();
-        std::thread::Builder::new()
-            .name("groups".to_owned())
-            .spawn(move || driver::Driver::new(driven, heard).run())
-            .context("cannot start a thread")?;
-        tokio::spawn(status::tell_groups(engine.clone()));
-        tokio::spawn(follow_groups(engine.clone()));
-        tokio::spawn(checkpoints::keep_checkpoints(engine.clone()));
-        tokio::spawn(crate::engine::load::watch_load(engine.clone()));
-        tokio::spawn(fit::watch(engine.clone()));
-        tokio::spawn(guest_agents::watch(engine.clone()));
-        clients::watch(engine);
-        Ok(())
+    /// This node's report, with only the fields about groups.
+    pub(crate) fn report(&self) -> NodeReport {
+        let waiting_groups = self.waiting.lock().clone();
+        let (paused_groups, ready_groups) = (self.paused.lock().clone(), self.ready.lock().clone());
+        NodeReport { waiting_groups, paused_groups, ready_groups, ..NodeReport::default() }
     }
 
     /// The driver looks again. When its queue is full it does so anyhow.
     pub(crate) fn wake(&self) {
-        let _full = self.news.try_send(Message::Wake);
+        let _full = self.messages.try_send(Message::Wake);
     }
 
-    fn send(&self, news: Message) -> Result<(), String> {
-        self.news
-            .try_send(news)
+    fn send(&self, message: Message) -> Result<(), String> {
+        self.messages
+            .try_send(message)
             .map_err(|_| "csvd is too busy with resource operations; try again".to_owned())
     }
 
@@ -321,14 +306,32 @@ async fn answered(
     }
 }
 
-/// Carries changes of the database to the driver.
-async fn follow_groups(engine: Arc<Engine>) {
-    let mut changes = engine.db.changes();
-    loop {
-        engine.groups.wake();
-        engine.groups.tell.notify_one();
-        if engine.is_stopping() || changes.changed().await.is_err() {
-            return;
-        }
-    }
+/// Starts the driver and its tasks.
+pub(crate) fn start(
+    service: Arc<GroupService>,
+    volumes: Sources,
+    forwarder: Arc<EventForwarder>,
+    report_changed: Callback,
+) -> Result<()> {
+    let (node, proposer, groups) = (service.node.clone(), service.proposer.clone(), service.groups.clone());
+    let inbox = groups.inbox.lock().take().context("groups are started once")?;
+    let (checkpoints, runtime) = (service.checkpoints.clone(), node.runtime.clone());
+    let ports = Ports {
+        launcher: Box::new(Processes::new(node.config.run_dir.clone(), groups.messages.clone())),
+        volumes,
+        checkpoints: checkpoints.clone(),
+        migrate: Box::new(move |order| drop(runtime.spawn(Migration::new(service.clone(), order).run()))),
+    };
+    let driver = Driver::new(proposer.clone(), groups.clone(), inbox, ports, report_changed.clone());
+    let thread = std::thread::Builder::new().name("groups".to_owned());
+    thread.spawn(move || driver.run()).context("cannot start a thread")?;
+    tokio::spawn(checkpoints.run());
+    tokio::spawn(guest_agents::watch(node.clone(), proposer.clone(), groups.clone(), report_changed));
+    let woken = groups.clone();
+    tokio::spawn(node.clone().on_each_change(move |_| {
+        woken.wake();
+        woken.observed_changed.notify_one();
+    }));
+    tokio::spawn(Publisher { node, proposer, groups, forwarder, sent: BTreeMap::new() }.run());
+    Ok(())
 }

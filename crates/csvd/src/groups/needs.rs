@@ -4,8 +4,7 @@
 //! resources of any release. A lookup reads file systems and runs in a thread of its own, at most one for each resource. It stops at
 //! a volume that is unavailable, and is repeated when the availability of any volume changes.
 
-use super::availability::Availability;
-use crate::engine::Engine;
+use super::availability::{Availability, Sources};
 use csv_cluster::db::{Resource, ResourceState};
 use csv_cluster::groups::local::{Config, Wait, Waits};
 use csv_vm::files::{Locator, named_paths};
@@ -65,10 +64,10 @@ pub(super) fn has_same_files(one: &Resource, other: &Resource) -> bool {
 
 impl Needs {
     /// Takes in the state of the volumes, and forgets resources that this node does not have any more. Never blocks.
-    pub(super) fn refresh(&mut self, engine: &Arc<Engine>, resources: &BTreeSet<&String>) {
+    pub(super) fn refresh(&mut self, sources: &Sources, resources: &BTreeSet<&String>) {
         self.resources.retain(|name, _| resources.contains(name));
-        self.availability.refresh(engine);
-        let (volumes, missing) = (self.availability.all(), engine.volumes.directories().missing());
+        self.availability.refresh(sources);
+        let (volumes, missing) = (self.availability.all(), sources.mounts.missing_links());
         if *self.volumes.0 != volumes || self.missing != missing {
             self.missing = missing;
             self.volumes = (Arc::new(volumes), self.volumes.1 + 1);
@@ -76,16 +75,17 @@ impl Needs {
     }
 
     /// What the resources of a group have to wait for. Starts the lookups that are due.
-    pub(super) fn waits(&mut self, engine: &Arc<Engine>, config: &Config) -> Waits {
+    pub(super) fn waits(&mut self, sources: &Sources, config: &Config) -> Waits {
         let wait =
-            |(name, resource): (&String, &Resource)| Some((name.clone(), self.wait(engine, resource)?));
+            |(name, resource): (&String, &Resource)| Some((name.clone(), self.wait(sources, resource)?));
         config.resources.iter().filter_map(wait).collect()
     }
 
-    fn wait(&mut self, engine: &Arc<Engine>, resource: &Resource) -> Option<Wait> {
-        let need = self.resources.entry(resource.name.clone()).or_insert_with(|| Need::new(engine, resource));
+    fn wait(&mut self, sources: &Sources, resource: &Resource) -> Option<Wait> {
+        let need =
+            self.resources.entry(resource.name.clone()).or_insert_with(|| Need::new(sources, resource));
         if !has_same_files(&need.resource, resource) {
-            *need = Need::new(engine, resource);
+            *need = Need::new(sources, resource);
         }
         if !need.has_paths {
             return None;
@@ -97,7 +97,7 @@ impl Needs {
         let is_due =
             !is_current || (is_down && need.done.is_some_and(|(_, at)| at.elapsed() >= LOOKUP_AGAIN));
         if is_due && need.lookup.is_none() {
-            need.lookup = Some(Lookup::start(engine, resource, volumes.clone(), *number));
+            need.lookup = Some(Lookup::start(sources, resource, volumes.clone(), *number));
         }
         let lacking = need.used.iter().find_map(|used| match used {
             Used::Volume(volume) => self.availability.wait_for(volume),
@@ -106,21 +106,21 @@ impl Needs {
         let is_awaited = |lookup: &Lookup| !is_current && lookup.began.elapsed() < LOOKUP_LIMIT;
         lacking
             .cloned()
-            .or_else(|| missing_path(engine, resource, &need.used))
+            .or_else(|| missing_path(sources, resource, &need.used))
             .or_else(|| need.lookup.as_ref().is_some_and(is_awaited).then_some(Wait::Lookup))
     }
 }
 
 /// Keeps a resource off a local directory that has the name of a renamed volume or a subvolume.
-fn missing_path(engine: &Engine, resource: &Resource, used: &BTreeSet<Used>) -> Option<Wait> {
-    let dir = &engine.config.mount_dir;
+fn missing_path(sources: &Sources, resource: &Resource, used: &BTreeSet<Used>) -> Option<Wait> {
+    let dir = &sources.node.config.mount_dir;
     let is_used = |name: &String| {
         used.contains(&Used::Entry(name.clone()))
             || named_paths(&resource.kind, &resource.properties, dir)
                 .iter()
                 .any(|path| path.starts_with(dir.join(name)))
     };
-    let name = engine.volumes.directories().missing().into_iter().find(is_used)?;
+    let name = sources.mounts.missing_links().into_iter().find(is_used)?;
     let why = "has no path on this node; see `csvctl events`".to_owned();
     Some(Wait::Volume {
         name,
@@ -142,8 +142,8 @@ fn used_entries(locator: &Locator<'_>, resource: &Resource) -> BTreeSet<String> 
 }
 
 impl Need {
-    fn new(engine: &Engine, resource: &Resource) -> Need {
-        let named = named_paths(&resource.kind, &resource.properties, &engine.config.mount_dir);
+    fn new(sources: &Sources, resource: &Resource) -> Need {
+        let named = named_paths(&resource.kind, &resource.properties, &sources.node.config.mount_dir);
         let has_paths = !named.is_empty() || !resource.checkpoints.is_empty();
         Need { resource: resource.clone(), has_paths, used: BTreeSet::new(), lookup: None, done: None }
     }
@@ -169,34 +169,34 @@ impl Need {
 
 impl Lookup {
     fn start(
-        engine: &Arc<Engine>,
+        sources: &Sources,
         resource: &Resource,
         volumes: Arc<BTreeMap<String, bool>>,
         number: u64,
     ) -> Lookup {
-        let (engine, resource, (tell, reached)) = (engine.clone(), resource.clone(), channel());
+        let (sources, resource, (tell, reached)) = (sources.clone(), resource.clone(), channel());
         let started = std::thread::Builder::new().name("volume-lookup".into()).spawn(move || {
-            engine.volumes.directories().follow_database(&engine);
+            sources.mounts.update_links(&sources.node);
             let report = |volume: &str| drop(tell.send(Used::Volume(volume.to_owned())));
-            let locator = Locator::new(&engine.config.mount_dir, &volumes, &report);
+            let locator = Locator::new(&sources.node.config.mount_dir, &volumes, &report);
             locator.visit(&resource.kind, &resource.properties, &resource.checkpoints);
             // A volume that a VM has left must not hold its start after it was taken offline.
             let report_if_wanted = |volume: &str| {
-                if engine.db.read().volumes.get(volume).is_some_and(|volume| volume.want_online) {
+                if sources.node.db.read().volumes.get(volume).is_some_and(|volume| volume.want_online) {
                     report(volume);
                 }
             };
-            let earlier = Locator::new(&engine.config.mount_dir, &volumes, &report_if_wanted);
+            let earlier = Locator::new(&sources.node.config.mount_dir, &volumes, &report_if_wanted);
             if let Some(saved) = earlier.visit_saved(&resource.name, &resource.kind, &resource.properties) {
                 locator.visit(&resource.kind, &saved, &[]);
             }
-            if !engine.volumes.directories().missing().is_empty() {
+            if !sources.mounts.missing_links().is_empty() {
                 for entry in used_entries(&earlier, &resource) {
                     drop(tell.send(Used::Entry(entry)));
                 }
             }
             drop(tell);
-            engine.groups.wake();
+            (sources.wake)();
         });
         if let Err(error) = started {
             tracing::warn!(%error, "cannot start a thread to find a resource's volumes; the resource will not wait for them");

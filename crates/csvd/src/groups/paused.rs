@@ -12,10 +12,10 @@ impl Driver {
     pub(super) fn pause_guests(&mut self) {
         // A transfer would wait for the paused QEMU, and the guest's resumption for the transfer.
         self.cancel_moves();
-        let me = self.engine.me();
+        let me = self.node.me();
         let running: BTreeSet<String> =
             self.hosts.open_resources().filter(|name| !self.is_incoming(name)).cloned().collect();
-        let guests = self.paused.hold(&self.engine.db.read(), me, |name| running.contains(name));
+        let guests = self.paused.hold(&self.node.db.read(), me, |name| running.contains(name));
         let has_guest = self.paused.groups();
         let configs = self.driven.values().filter_map(|driven| driven.config.as_ref());
         self.interrupted.extend(
@@ -50,7 +50,7 @@ impl Driver {
 
     /// Runs after each change of the database.
     pub(super) fn review_paused(&mut self) {
-        let (me, db) = (self.engine.me(), self.engine.db.read());
+        let (me, db) = (self.node.me(), self.node.db.read());
         let stale = self.paused.release_stale(&db, me);
         self.hosts.pausable = self.paused.for_lease(&db, me);
         drop(db);

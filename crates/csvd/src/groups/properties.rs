@@ -3,16 +3,15 @@
 //! Types of csvfs, systemd units and OCF agents are asked here; what this node does not have, another one may. A type from a
 //! shared library is checked by what the database says of it: a library is loaded into resource hosts only.
 
-use super::migrate::{self, GroupRequest};
-use crate::engine::Engine;
+use super::service::{GroupRequest, GroupService};
 use anyhow::{Context, Result, anyhow, bail};
 use csv_cluster::db::{ClusterDb, Command, LibraryType, NewResource};
 use csv_resource_host::api::{Form, Property, TypeInfo, check_properties};
 use csv_resource_host::host::public_refusal;
 use csv_resource_host::types;
 use csv_tasks::addresses::{Candidate, InUse};
+use csv_types::input;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// For another node to check.
@@ -74,7 +73,7 @@ pub(crate) fn describe(db: &ClusterDb, kind: Option<&str>) -> Result<Vec<TypeInf
         let builtin = types::builtin().into_iter().map(|known| known.info());
         return Ok(builtin.chain(db.types.values().map(of_library)).collect());
     };
-    let kind = &crate::canonical::type_name(db, kind);
+    let kind = &type_name(db, kind);
     match db.types.get(kind) {
         Some(library) => Ok(vec![of_library(library)]),
         None => match types::find(kind, None) {
@@ -146,9 +145,9 @@ pub(crate) fn check_addresses(db: &ClusterDb, command: &Command) -> Result<()> {
 }
 
 /// Refuses what a resource's type does not take.
-pub(crate) async fn check_resource(engine: &Arc<Engine>, command: &Command) -> Result<()> {
+pub(crate) async fn check_resource(service: &GroupService, command: &Command) -> Result<()> {
     let (kind, properties, library) = {
-        let db = engine.db.read();
+        let db = service.node.db.read();
         let Some((kind, properties)) = to_check(&db, command) else { return Ok(()) };
         let library = db.types.get(&kind).map(of_library);
         (kind, properties, library)
@@ -164,12 +163,16 @@ pub(crate) async fn check_resource(engine: &Arc<Engine>, command: &Command) -> R
         checked @ (Checked::Good | Checked::Wrong(_)) => return told(checked),
     };
     let others: Vec<_> = {
-        let db = engine.db.read();
-        db.nodes.values().filter(|node| node.is_up() && node.id != engine.me()).map(|node| node.id).collect()
+        let db = service.node.db.read();
+        db.nodes
+            .values()
+            .filter(|node| node.is_up() && node.id != service.node.me())
+            .map(|node| node.id)
+            .collect()
     };
     for node in others {
         let request = GroupRequest::CheckProperties { kind: kind.clone(), properties: properties.clone() };
-        let answer = migrate::ask_about_groups(engine, node, request, ASK_LIMIT).await;
+        let answer = service.ask(node, request, ASK_LIMIT).await;
         match answer.ok().and_then(|answer| serde_json::from_value(answer).ok()) {
             None | Some(Checked::NotHere(_)) => {}
             Some(checked) => return told(checked),
@@ -184,6 +187,15 @@ fn told(kind: &str, properties: &BTreeMap<String, String>, checked: Checked) -> 
         Checked::Wrong(wrong) => bail!("{}", public_refusal(kind, properties, &wrong.join("; "))),
         Checked::NotHere(why) => bail!("{why}"),
     }
+}
+
+/// The name of the resource type that `typed` refers to.
+pub(crate) fn type_name(db: &ClusterDb, typed: &str) -> String {
+    input::find(&type_names(db), typed).unwrap_or(typed).to_owned()
+}
+
+pub(crate) fn type_names(db: &ClusterDb) -> Vec<String> {
+    types::builtin().iter().map(|known| known.info().name).chain(db.types.keys().cloned()).collect()
 }
 
 #[cfg(test)]

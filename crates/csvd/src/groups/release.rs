@@ -15,7 +15,7 @@ use csv_node_tools::groups::MoveProgress;
 use csv_resource_host::protocol::Entry;
 use csv_types::NodeId;
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// After a live move failed, before the engine begins another one by itself.
@@ -74,9 +74,9 @@ impl Driver {
 
     /// A move between nodes of which one is stopping is never delayed, since that node waits for it.
     fn has_failed_lately(&self, name: &str, to: NodeId) -> bool {
-        let db = self.engine.db.read();
+        let db = self.node.db.read();
         self.moves_failed.contains_key(&(name.to_owned(), to))
-            && [self.engine.me(), to]
+            && [self.node.me(), to]
                 .iter()
                 .all(|node| db.nodes.get(node).is_some_and(|node| node.receives_guests()))
     }
@@ -84,7 +84,7 @@ impl Driver {
     /// Does a group wait for another try whose time has come?
     pub(super) fn waits_to_move(&mut self) -> bool {
         let before = self.moves_failed.len();
-        self.moves_failed.retain(|_, at| at.elapsed() < AGAIN);
+        self.moves_failed.retain(|_, at| self.node.clock.since(*at) < AGAIN);
         before != self.moves_failed.len()
     }
 
@@ -96,7 +96,7 @@ impl Driver {
             machines,
         };
         self.migrating.insert(order.group.clone());
-        self.engine.runtime.spawn(migrate::run(self.engine.clone(), order));
+        (self.migrate)(order);
     }
 
     fn go_offline(&mut self, config: &Config, to: Option<NodeId>, how: MoveKind) {
@@ -124,36 +124,33 @@ impl Driver {
 
     /// A guest that has shut itself down and stays off must not boot because its node was stopped or drained.
     fn keep_off(&mut self, vm: &str) {
-        let ((reply, answer), engine, name) = (oneshot::channel(), self.engine.clone(), vm.to_owned());
+        let ((reply, answer), proposer, name) = (oneshot::channel(), self.proposer.clone(), vm.to_owned());
         let status = Entry::Control { verb: csv_api_server::guest::STATUS.to_owned(), arguments: json!({}) };
         self.hosts.call(vm, status, Caller::External(reply));
-        self.engine.runtime.spawn(async move {
+        self.node.runtime.spawn(async move {
             if answer.await.is_ok_and(|status| status.is_ok_and(|status| status["status"] == "off")) {
-                let _starts_again = engine.proposer.insist(Command::ResourceOffline { name }, AGAIN).await;
+                let _starts_again = proposer.insist(Command::ResourceOffline { name }, AGAIN).await;
             }
         });
     }
 
     pub(super) fn cancel_moves(&self) {
-        self.engine
-            .groups
-            .cancelled_moves
-            .send_modify(|groups| groups.extend(self.migrating.iter().cloned()));
+        self.groups.cancelled_moves.send_modify(|groups| groups.extend(self.migrating.iter().cloned()));
     }
 
     pub(super) fn move_ended(&mut self, group: &str, generation: u64, failed_target: Option<NodeId>) {
-        self.engine.groups.moving.lock().remove(group);
+        self.groups.moving.lock().remove(group);
         self.stale |= self.migrating.remove(group);
         let is_current = self.driven.get(group).is_some_and(|driven| driven.local.generation() == generation);
         match failed_target.filter(|_| is_current) {
-            Some(to) => drop(self.moves_failed.insert((group.to_owned(), to), Instant::now())),
+            Some(to) => drop(self.moves_failed.insert((group.to_owned(), to), self.node.clock.now())),
             None => self.moves_failed.retain(|(name, _), _| name != group),
         }
     }
 
     /// A virtual machine tells how far it is.
     pub(super) fn move_progress(&self, resource: &str, text: String) {
-        let mut moving = self.engine.groups.moving.lock();
+        let mut moving = self.groups.moving.lock();
         if let Some(progress) = moving.values_mut().find(|progress| progress.resource == resource) {
             *progress = MoveProgress { resource: resource.to_owned(), percent: percent_in(&text), text };
         }

@@ -1,104 +1,278 @@
-//! What is asked of groups from outside the driver: by csvctl, and by a csvd that begins a new life.
+//! Requests about groups from administrators and other nodes, and the target's part of a live migration.
 
-use super::migrate::{self, GroupRequest};
-use super::properties;
-use crate::engine::Engine;
-use crate::node::clock::unix_ms;
+use super::checkpoints::Checkpoints;
+use super::incoming::comes;
+use super::lines::Lines;
+use super::spec::{is_shared, resources_of, spec_of};
+use super::{Groups, Message, Request};
+use crate::network::routes::Routes;
+use crate::node::LocalNode;
+use crate::node::proposer::Proposer;
+use crate::node::rpc::AskNode;
 use anyhow::{Context, Result, anyhow};
-use csv_cluster::groups::balance::{Trigger, balance};
-use csv_cluster::groups::manager::GroupView;
+use csv_net::Peers;
+use csv_node_tools::check::NodeRequest;
 use csv_node_tools::groups::{LineStep, MoveProgress};
-use csv_resource_host::api::TypeInfo;
+use csv_resource_host::api::Spec;
+use csv_resource_host::protocol::Entry;
 use csv_types::NodeId;
-use serde_json::Value;
+use csv_vm::reply::GuestStatus;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// For verbs that only look or switch.
+pub(super) const QUICK: Duration = Duration::from_secs(30);
+/// For the other node to have everything ready.
+pub(super) const PREPARE_LIMIT: Duration = Duration::from_secs(120);
+/// For a guest's memory to go over; the machine itself gives up earlier when nothing moves.
+pub(super) const SEND_LIMIT: Duration = Duration::from_secs(7200);
 
 /// For what a resource does on request; csvctl waits a little longer.
 const CONTROL_LIMIT: Duration = Duration::from_secs(150);
 const ASK_LIMIT: Duration = Duration::from_secs(5);
 
-/// What the manager of groups sees.
-pub(crate) fn group_view(engine: &Engine) -> GroupView {
-    let offset_s = jiff::Zoned::now().offset().seconds();
-    GroupView {
-        now_unix_ms: engine.proposer.cluster_ms(),
-        wall_unix_ms: unix_ms(),
-        utc_offset_min: offset_s / 60,
-        me: engine.me(),
-        reports: engine.reports.all(engine.incarnation()),
-        quorum_age_ms: Some(engine.quorum.quorum_age_ms()),
-        alone_ms: engine.disk_witness.alone_ms(),
-        led_ms: None,
+/// For the database here to have what its asker has seen.
+const SEE_LIMIT: Duration = Duration::from_secs(5);
+
+/// What the owner asks the target.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "group", rename_all = "kebab-case")]
+pub(crate) enum GroupRequest {
+    /// Get ready for a group and wait for one of its guests. Answered with where (`uri`).
+    Prepare {
+        /// The group.
+        name: String,
+        /// Under which its owner has it.
+        generation: u64,
+        /// The virtual machine.
+        machine: String,
+        /// What it is made of.
+        hardware: Value,
+        /// The guest is paused, and stays so.
+        paused: bool,
+    },
+    /// Has the guest arrived whole? Answered with true or false.
+    HasArrived {
+        /// The virtual machine.
+        machine: String,
+    },
+    /// The group does not come.
+    Cancel {
+        /// The group.
+        name: String,
+        /// Under which its owner has it.
+        generation: u64,
+    },
+    /// The entry point `control` of a resource.
+    Control {
+        /// The resource.
+        resource: String,
+        /// What to do.
+        verb: String,
+        /// With what.
+        arguments: Value,
+    },
+    /// How far is the move of a group?
+    Progress {
+        /// The group.
+        name: String,
+    },
+    /// End the move of a group, unless its last guest has been sent.
+    GiveUp { name: String },
+    /// Use the screen or the serial line of a guest.
+    Line {
+        /// What to do.
+        step: LineStep,
+    },
+    /// Check properties of a resource type that the asker does not have.
+    CheckProperties {
+        /// The type.
+        kind: String,
+        /// Name to value.
+        properties: std::collections::BTreeMap<String, String>,
+    },
+}
+
+pub(crate) struct GroupService {
+    pub(super) node: LocalNode,
+    pub(super) proposer: Proposer,
+    pub(super) groups: Arc<Groups>,
+    pub(super) checkpoints: Arc<Checkpoints>,
+    peers: Peers,
+    routes: Arc<Routes>,
+    lines: Arc<Lines>,
+}
+
+impl GroupService {
+    pub(crate) fn new(
+        node: LocalNode,
+        proposer: Proposer,
+        groups: Arc<Groups>,
+        peers: Peers,
+        routes: Arc<Routes>,
+    ) -> Self {
+        let checkpoints = Arc::new(Checkpoints::new(node.clone(), proposer.clone(), groups.clone()));
+        GroupService { node, proposer, groups, checkpoints, peers, routes, lines: Arc::default() }
     }
-}
 
-/// See `request::ResourceTypes`.
-pub(crate) fn resource_types(engine: &Engine, kind: Option<&str>) -> Result<Vec<TypeInfo>> {
-    let db = engine.db.read().clone();
-    properties::describe(&db, kind)
-}
+    /// Asks another node, or this one.
+    pub(crate) async fn ask(
+        &self,
+        node: NodeId,
+        request: GroupRequest,
+        limit: Duration,
+    ) -> Result<Value, String> {
+        if node == self.node.me() {
+            return self.answer(request).await;
+        }
+        let request = serde_json::to_value(request).map_err(|error| error.to_string())?;
+        self.peers.ask::<Result<Value, String>>(node, NodeRequest::Group { request }, limit).await?
+    }
 
-/// See `request::BalanceDryRun`.
-pub(crate) fn balance_dry_run(engine: &Engine) -> csv_cluster::groups::balance::Balance {
-    balance(&engine.db.read(), &group_view(engine), Trigger::DryRun)
-}
+    /// What another node asks.
+    pub(crate) async fn answer(&self, request: GroupRequest) -> Result<Value, String> {
+        match request {
+            GroupRequest::Prepare { name, generation, machine, hardware, paused } => {
+                self.expect_group(&name, generation, paused.then(|| machine.clone())).await?;
+                self.prepare(&name, generation, &machine, hardware).await
+            }
+            GroupRequest::HasArrived { machine } => {
+                let status = self.guest_status(&machine).await?;
+                Ok(Value::Bool(status.has_arrived()))
+            }
+            GroupRequest::Cancel { name, generation } => {
+                self.groups.send(Message::CancelExpect { group: name, generation })?;
+                Ok(Value::Null)
+            }
+            GroupRequest::Control { resource, verb, arguments } => {
+                let reply = self.groups.control(&resource, &verb, arguments, SEND_LIMIT).await?;
+                self.checkpoints.save_passwords(&resource, &verb).await.map(|()| reply)
+            }
+            GroupRequest::Progress { name } => {
+                serde_json::to_value(self.groups.progress(&name)).map_err(|error| error.to_string())
+            }
+            GroupRequest::GiveUp { name } => {
+                let moves = self.groups.progress(&name).is_some();
+                Ok(self.groups.cancelled_moves.send_if_modified(|groups| moves && groups.insert(name)).into())
+            }
+            GroupRequest::Line { step } => self
+                .lines
+                .execute(&self.groups, step)
+                .await
+                .map(Value::String)
+                .map_err(|error| format!("{error:#}")),
+            GroupRequest::CheckProperties { kind, properties } => {
+                let checked =
+                    tokio::task::spawn_blocking(move || super::properties::check_here(&kind, &properties));
+                let checked = checked.await.map_err(|error| error.to_string())?;
+                serde_json::to_value(checked).map_err(|error| error.to_string())
+            }
+        }
+    }
 
-/// See `request::Control`.
-pub(crate) async fn control_resource(
-    engine: &Arc<Engine>,
-    resource: &str,
-    verb: String,
-    arguments: Value,
-) -> Result<Value> {
-    let owner = {
-        let db = engine.db.read();
-        let of = db.resources.get(resource);
-        let of =
-            of.with_context(|| format!("there is no resource \"{resource}\"; see `csvctl resource list`"))?;
-        let group = db.groups.get(&of.group).context("its group no longer exists")?;
-        group.owner.with_context(|| {
-            format!("group {} is not on any node; start it with `csvctl group online {}`", of.group, of.group)
-        })?
-    };
-    let request = GroupRequest::Control { resource: resource.to_owned(), verb, arguments };
-    migrate::ask_about_groups(engine, owner, request, CONTROL_LIMIT)
-        .await
-        .map_err(|why| anyhow!("{resource}: {why}"))
-}
+    /// See `request::Control`.
+    pub(crate) async fn control_resource(
+        &self,
+        resource: &str,
+        verb: String,
+        arguments: Value,
+    ) -> Result<Value> {
+        let owner = {
+            let db = self.node.db.read();
+            let of = db.resources.get(resource);
+            let of = of.with_context(|| {
+                format!("there is no resource \"{resource}\"; see `csvctl resource list`")
+            })?;
+            let group = db.groups.get(&of.group).context("its group no longer exists")?;
+            group.owner.with_context(|| {
+                format!(
+                    "group {} is not on any node; start it with `csvctl group online {}`",
+                    of.group, of.group
+                )
+            })?
+        };
+        let request = GroupRequest::Control { resource: resource.to_owned(), verb, arguments };
+        self.ask(owner, request, CONTROL_LIMIT).await.map_err(|why| anyhow!("{resource}: {why}"))
+    }
 
-/// See `request::GiveUpMove`.
-pub(crate) async fn cancel_move(engine: &Arc<Engine>, name: String) -> Result<()> {
-    let owner = engine.db.read().groups.get(&name).and_then(|group| group.owner);
-    let Some(owner) = owner else { return Ok(()) };
-    migrate::ask_about_groups(engine, owner, GroupRequest::GiveUp { name }, ASK_LIMIT)
-        .await
-        .map(drop)
-        .map_err(|why| anyhow!(why))
-}
+    /// See `request::GiveUpMove`.
+    pub(crate) async fn cancel_move(&self, name: String) -> Result<()> {
+        let owner = self.node.db.read().groups.get(&name).and_then(|group| group.owner);
+        let Some(owner) = owner else { return Ok(()) };
+        self.ask(owner, GroupRequest::GiveUp { name }, ASK_LIMIT).await.map(drop).map_err(|why| anyhow!(why))
+    }
 
-/// See `request::Line`.
-pub(crate) async fn use_line(engine: &Arc<Engine>, node: NodeId, step: LineStep) -> Result<String> {
-    let answer = migrate::ask_about_groups(
-        engine,
-        node,
-        GroupRequest::Line { step },
-        2 * super::lines::STEP_LIMIT + ASK_LIMIT,
-    )
-    .await;
-    Ok(serde_json::from_value(answer.map_err(|why| anyhow!(why))?)?)
-}
+    /// See `request::Line`.
+    pub(crate) async fn use_line(&self, node: NodeId, step: LineStep) -> Result<String> {
+        let answer =
+            self.ask(node, GroupRequest::Line { step }, 2 * super::lines::STEP_LIMIT + ASK_LIMIT).await;
+        Ok(serde_json::from_value(answer.map_err(|why| anyhow!(why))?)?)
+    }
 
-/// See `request::MoveProgress`.
-pub(crate) async fn move_progress(engine: &Arc<Engine>, group: &str) -> Result<Option<MoveProgress>> {
-    let owner = engine.db.read().groups.get(group).and_then(|group| group.owner);
-    let Some(owner) = owner else { return Ok(None) };
-    let answer = migrate::ask_about_groups(
-        engine,
-        owner,
-        GroupRequest::Progress { name: group.to_owned() },
-        ASK_LIMIT,
-    )
-    .await;
-    Ok(serde_json::from_value(answer.map_err(|why| anyhow!(why))?)?)
+    /// See `request::MoveProgress`.
+    pub(crate) async fn move_progress(&self, group: &str) -> Result<Option<MoveProgress>> {
+        let owner = self.node.db.read().groups.get(group).and_then(|group| group.owner);
+        let Some(owner) = owner else { return Ok(None) };
+        let answer = self.ask(owner, GroupRequest::Progress { name: group.to_owned() }, ASK_LIMIT).await;
+        Ok(serde_json::from_value(answer.map_err(|why| anyhow!(why))?)?)
+    }
+
+    pub(super) async fn guest_status(&self, machine: &str) -> Result<GuestStatus, String> {
+        let reply = self.groups.control(machine, "status", json!({}), QUICK).await?;
+        serde_json::from_value(reply).map_err(|error| format!("cannot read the status of {machine}: {error}"))
+    }
+
+    /// The driver does not take what comes for a leftover.
+    async fn expect_group(&self, name: &str, generation: u64, paused: Option<String>) -> Result<(), String> {
+        if !self.node.db.wait_until(SEE_LIMIT, |db| comes(db, name, generation, self.node.me())).await {
+            return Err(format!("this node has no record of an incoming move of group {name}"));
+        }
+        let request = |reply| Message::Expect { group: name.to_owned(), generation, paused, reply };
+        self.groups.ask(request, QUICK).await.map(drop)
+    }
+
+    /// The target's part: everything is open here, and the guest is waited for.
+    async fn prepare(
+        &self,
+        name: &str,
+        generation: u64,
+        machine: &str,
+        hardware: Value,
+    ) -> Result<Value, String> {
+        let step = async |what: Request, limit: Duration| {
+            self.groups
+                .ask(|reply| Message::Prepare { group: name.to_owned(), generation, what, reply }, limit)
+                .await
+        };
+        for (spec, own_host) in self.to_prepare(name, generation, machine)? {
+            let resource = spec.name.clone();
+            let shared = is_shared(&spec.kind);
+            step(Request::Open { spec: Box::new(spec), own_host }, QUICK).await?;
+            if shared {
+                let online = Request::Call { resource: resource.clone(), entry: Entry::Online };
+                step(online, PREPARE_LIMIT).await.map_err(|why| format!("{resource}: {why}"))?;
+            }
+        }
+        let from = self.node.db.read().groups.get(name).and_then(|group| group.owner);
+        let listen = self.routes.migration_addr(from).ok_or("this node has no address")?.to_string();
+        let arguments = json!({ "listen": listen, "hardware": hardware });
+        let entry = Entry::Control { verb: "incoming".to_owned(), arguments };
+        step(Request::Call { resource: machine.to_owned(), entry }, PREPARE_LIMIT).await
+    }
+
+    /// What several nodes may have, then the machine.
+    fn to_prepare(&self, name: &str, generation: u64, machine: &str) -> Result<Vec<(Spec, bool)>, String> {
+        let db = self.node.db.read();
+        let group = db.groups.get(name).ok_or_else(|| format!("there is no group {name}"))?;
+        let resources = resources_of(&db, name);
+        let spec = |of: &csv_cluster::db::Resource| {
+            (spec_of(group, generation, &resources, &db.types, of), of.policy.separate_monitor)
+        };
+        let machine =
+            resources.get(machine).ok_or_else(|| format!("group {name} has no resource {machine}"))?;
+        let shared = resources.values().filter(|of| of.want_online && is_shared(&of.kind));
+        Ok(shared.chain([machine]).map(spec).collect())
+    }
 }

@@ -1,6 +1,6 @@
 //! What a resource host must know of a resource and of this node, from the database and the node's file.
 
-use crate::engine::Engine;
+use crate::node::LocalNode;
 use csv_cluster::db::{ClusterDb, Group, LibraryType, Resource};
 use csv_cluster::groups::expr::Expr;
 use csv_resource_host::api::{Dependency, NodeInfo, Spec};
@@ -63,20 +63,20 @@ fn needs(resources: &BTreeMap<String, Resource>, resource: &Resource) -> Vec<Dep
 }
 
 /// This node, as resources know it.
-pub(super) fn node_info(engine: &Engine) -> NodeInfo {
-    let own = engine.db.read().nodes.get(&engine.me()).map(|node| node.addr);
-    let addr = own.or(engine.config.addr).map(|addr| addr.to_string()).unwrap_or_default();
+pub(super) fn node_info(local: &LocalNode) -> NodeInfo {
+    let own = local.db.read().nodes.get(&local.me()).map(|node| node.addr);
+    let addr = own.or(local.config.addr).map(|addr| addr.to_string()).unwrap_or_default();
     NodeInfo {
-        cluster: engine.identity.cluster_name.clone(),
-        cluster_id: engine.identity.cluster_id.to_string(),
-        node: engine.identity.name.clone(),
-        node_id: engine.me().0,
+        cluster: local.identity.cluster_name.clone(),
+        cluster_id: local.identity.cluster_id.to_string(),
+        node: local.identity.name.clone(),
+        node_id: local.me().0,
         addr,
-        run_dir: engine.config.run_dir.clone(),
-        state_dir: engine.config.state_dir.clone(),
-        mount_dir: engine.config.mount_dir.clone(),
-        secrets_dir: engine.config.secrets_dir.clone(),
-        luns: engine.config.luns.clone(),
+        run_dir: local.config.run_dir.clone(),
+        state_dir: local.config.state_dir.clone(),
+        mount_dir: local.config.mount_dir.clone(),
+        secrets_dir: local.config.secrets_dir.clone(),
+        luns: local.config.luns.clone(),
     }
 }
 

@@ -3,8 +3,10 @@
 //! Compared, not queued: whatever is not in the database yet is proposed; what was proposed a moment ago is given time to
 //! arrive. Refusals need nothing: the group has another owner by then, and the driver sees that.
 
-use super::Observed;
-use crate::engine::Engine;
+use super::{Groups, Observed};
+use crate::node::LocalNode;
+use crate::node::forwarder::EventForwarder;
+use crate::node::proposer::Proposer;
 use csv_cluster::db::{Command, Group, GroupState, ResourceState, ResourceStatus};
 use csv_types::NodeId;
 use std::collections::BTreeMap;
@@ -17,83 +19,101 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// Resources in one command.
 const BATCH: usize = 32;
 
-/// What was proposed last, of one group.
-type Sent = BTreeMap<String, (Observed, Instant)>;
-
-/// The loop.
-pub(super) async fn tell_groups(engine: Arc<Engine>) {
-    let mut sent = Sent::new();
-    while !engine.is_stopping() {
-        let told = engine.groups.told.lock().clone();
-        sent.retain(|group, _| told.contains_key(group));
-        if engine.quorum.cut_off().is_none() {
-            for (name, told) in told {
-                tell_group(&engine, &name, told, &mut sent).await;
-            }
-        }
-        let _news = tokio::time::timeout(AGAIN, engine.groups.tell.notified()).await;
-    }
+pub(super) struct Publisher {
+    pub(super) node: LocalNode,
+    pub(super) proposer: Proposer,
+    pub(super) groups: Arc<Groups>,
+    pub(super) forwarder: Arc<EventForwarder>,
+    /// What was proposed last for each group, and when.
+    pub(super) sent: BTreeMap<String, (Observed, Instant)>,
 }
 
-async fn tell_group(engine: &Engine, name: &str, told: Observed, sent: &mut Sent) {
-    if sent.get(name).is_some_and(|(last, at)| *last == told && at.elapsed() < AGAIN) {
-        return;
-    }
-    let commands = {
-        let db = engine.db.read();
-        let Some(group) = db.groups.get(name) else { return };
-        if group.owner != Some(engine.me()) || group.generation != told.generation {
-            return;
-        }
-        let news: BTreeMap<String, ResourceStatus> = told
-            .resources
-            .iter()
-            .filter(|(name, status)| db.resources.get(*name).is_some_and(|known| known.status != **status))
-            .map(|(name, status)| (name.clone(), status.clone()))
-            .collect();
-        status_commands(engine.me(), group, &told, news)
-    };
-    if commands.is_empty() {
-        return;
-    }
-    // Whoever waits for a stop also learns what has happened during it, such as a forced power-off.
-    if told.released || told.resources.values().any(|status| status.state == ResourceState::Offline) {
-        engine.forwarder.forward().await;
-    }
-    for command in commands {
-        if let Err(error) = engine.proposer.propose(command, PROPOSE_LIMIT).await {
-            tracing::debug!(group = name, %error, "the state of a group could not be told");
-            return;
+impl Publisher {
+    pub(super) async fn run(mut self) {
+        while !self.node.is_stopping() {
+            self.publish().await;
+            let _changed = tokio::time::timeout(AGAIN, self.groups.observed_changed.notified()).await;
         }
     }
-    sent.insert(name.to_owned(), (told, Instant::now()));
+
+    pub(super) async fn publish(&mut self) {
+        let observed = self.groups.observed.lock().clone();
+        self.sent.retain(|group, _| observed.contains_key(group));
+        if self.node.quorum.cut_off().is_none() {
+            for (name, observed) in observed {
+                self.publish_group(&name, observed).await;
+            }
+        }
+    }
+
+    async fn publish_group(&mut self, name: &str, observed: Observed) {
+        if self
+            .sent
+            .get(name)
+            .is_some_and(|(last, at)| *last == observed && self.node.clock.since(*at) < AGAIN)
+        {
+            return;
+        }
+        let commands = {
+            let db = self.node.db.read();
+            let Some(group) = db.groups.get(name) else { return };
+            if group.owner != Some(self.node.me()) || group.generation != observed.generation {
+                return;
+            }
+            let changed: BTreeMap<String, ResourceStatus> = observed
+                .resources
+                .iter()
+                .filter(|(name, status)| {
+                    db.resources.get(*name).is_some_and(|known| known.status != **status)
+                })
+                .map(|(name, status)| (name.clone(), status.clone()))
+                .collect();
+            status_commands(self.node.me(), group, &observed, changed)
+        };
+        if commands.is_empty() {
+            return;
+        }
+        // Whoever waits for a stop also learns what has happened during it, such as a forced power-off.
+        if observed.released
+            || observed.resources.values().any(|status| status.state == ResourceState::Offline)
+        {
+            self.forwarder.forward().await;
+        }
+        for command in commands {
+            if let Err(error) = self.proposer.propose(command, PROPOSE_LIMIT).await {
+                tracing::debug!(group = name, %error, "the state of a group could not be told");
+                return;
+            }
+        }
+        self.sent.insert(name.to_owned(), (observed, self.node.clock.now()));
+    }
 }
 
 fn status_commands(
     node: NodeId,
     group: &Group,
-    told: &Observed,
-    news: BTreeMap<String, ResourceStatus>,
+    observed: &Observed,
+    changed: BTreeMap<String, ResourceStatus>,
 ) -> Vec<Command> {
     let moving = matches!(group.state, GroupState::Releasing { .. });
-    let state = (!moving && group.state != told.state).then(|| told.state.clone());
+    let state = (!moving && group.state != observed.state).then(|| observed.state.clone());
     let status = |state, resources| Command::GroupStatus {
         name: group.name.clone(),
-        generation: told.generation,
+        generation: observed.generation,
         node,
         state,
         resources,
     };
-    let news: Vec<(String, ResourceStatus)> = news.into_iter().collect();
-    let mut parts = news.chunks(BATCH).map(|part| part.iter().cloned().collect::<BTreeMap<_, _>>());
+    let changed: Vec<(String, ResourceStatus)> = changed.into_iter().collect();
+    let mut parts = changed.chunks(BATCH).map(|part| part.iter().cloned().collect::<BTreeMap<_, _>>());
     // The group's state goes with the last resources, so whoever waits for one of them finds the other up to date.
     let last = parts.next_back();
     let mut commands: Vec<Command> = parts.map(|part| status(None, part)).collect();
     if last.is_some() || state.is_some() {
         commands.push(status(state, last.unwrap_or_default()));
     }
-    if moving && told.released {
-        let (name, generation) = (group.name.clone(), told.generation);
+    if moving && observed.released {
+        let (name, generation) = (group.name.clone(), observed.generation);
         commands.push(Command::GroupReleased { name, generation, node });
     }
     commands
@@ -108,12 +128,16 @@ mod tests {
     fn a_group_changes_its_state_in_one_command_with_its_last_resources() {
         let group = Group { state: GroupState::Pending, ..Group::new("g", GroupPolicy::default(), 0) };
         let sent = |state, count: usize| {
-            let told = Observed { generation: 1, state, resources: BTreeMap::new(), released: false };
-            let news = (0..count).map(|number| (number.to_string(), ResourceStatus::default())).collect();
-            Vec::from_iter(status_commands(NodeId(1), &group, &told, news).into_iter().map(|command| {
-                let Command::GroupStatus { state, resources, .. } = command else { panic!("{command:?}") };
-                (state.is_some(), resources.len())
-            }))
+            let observed = Observed { generation: 1, state, resources: BTreeMap::new(), released: false };
+            let changed = (0..count).map(|number| (number.to_string(), ResourceStatus::default())).collect();
+            Vec::from_iter(status_commands(NodeId(1), &group, &observed, changed).into_iter().map(
+                |command| {
+                    let Command::GroupStatus { state, resources, .. } = command else {
+                        panic!("{command:?}")
+                    };
+                    (state.is_some(), resources.len())
+                },
+            ))
         };
         assert_eq!(sent(GroupState::Online, 0), [(true, 0)]);
         assert_eq!(sent(GroupState::Online, 1), [(true, 1)]);

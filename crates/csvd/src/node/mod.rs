@@ -152,4 +152,15 @@ impl LocalNode {
     pub(crate) fn owns(&self, volume: &str) -> bool {
         self.db.read().volumes.get(volume).is_some_and(|volume| volume.owner == Some(self.me()))
     }
+
+    /// Calls `work` now and after each change of the database, until the node stops.
+    pub(crate) async fn on_each_change(self, mut work: impl FnMut(&LocalNode)) {
+        let mut changes = self.db.changes();
+        loop {
+            work(&self);
+            if self.is_stopping() || changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
 }
