@@ -3,6 +3,7 @@
 use crate::consensus::forced_start;
 use crate::engine::{Engine, backup, lifecycle, stop};
 use crate::groups::processes::stop_previous_hosts;
+use crate::membership::self_fencing::in_control;
 use crate::network::trust::WITNESS_NODE;
 use crate::node::clock::unix_ms;
 use crate::node::events::Events;
@@ -113,7 +114,7 @@ impl Daemon {
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .as_ref()
-            .map_or(Ok(()), |engine| engine.in_control())
+            .map_or(Ok(()), |engine| in_control(engine, &engine.volumes, &engine.groups))
     }
 
     fn set(&self, engine: Option<Arc<Engine>>) {

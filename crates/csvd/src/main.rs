@@ -12,6 +12,7 @@ mod console_address;
 mod daemon;
 mod engine;
 mod groups;
+mod membership;
 mod network;
 mod node;
 mod requests;

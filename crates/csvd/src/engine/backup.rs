@@ -10,7 +10,8 @@
 //! the restore can be repeated.
 
 use super::Engine;
-use super::lifecycle::{VERSION, aside_remains};
+use super::lifecycle::aside_remains;
+use crate::membership::version::VERSION;
 use crate::node::clock::unix_ms;
 use crate::node::events::Events;
 use crate::node::identity::{self, Identity};

@@ -3,8 +3,8 @@
 //! A check changes nothing: it reads labels, and sends pings over the connections that are there anyhow. A node that does
 //! not answer in time is a fact, not an error.
 
-use super::lifecycle::VERSION;
 use super::{Engine, view};
+use crate::membership::version::VERSION;
 use crate::network::trust;
 use crate::node::clock::unix_ms;
 use crate::node::rpc::AskNode;

@@ -1,6 +1,7 @@
 //! Creating a cluster, joining one, letting others join, leaving.
 
 use super::{Engine, VOTE_LIMIT, witness_admission};
+use crate::membership::version::VERSION;
 use crate::network::trust::WITNESS_NODE;
 use crate::node::clock::unix_ms;
 use crate::node::events::Events;
@@ -21,8 +22,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
-/// Version of this software, for people.
-pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub(crate) const LIMIT: Duration = Duration::from_secs(20);
 /// For the former life of a machine that rejoins to be given up; less than the joiner waits for its answer.
 const SILENCE_LIMIT: Duration = Duration::from_secs(12);

@@ -65,9 +65,7 @@ pub(crate) async fn manage(engine: Arc<Engine>) {
 fn note_acknowledgements(engine: &Engine, metrics: &Metrics) {
     let nodes = metrics.followers.iter().filter(|(id, _)| Voter(**id).node().is_some());
     let Some(age_ms) = nodes.filter_map(|(_, follower)| follower.ack_age_ms).min() else { return };
-    engine.membership_news(
-        &engine.detector.step(&Input::Acknowledged { age_ms, at_ms: engine.quorum.now_ms() }),
-    );
+    engine.liveness.step(&Input::Acknowledged { age_ms, at_ms: engine.quorum.now_ms() });
 }
 
 /// `quorum_since_ms`: since when this node has led with a majority.

@@ -13,19 +13,15 @@
 //! Failure: a database that fails (disk) stops the node for good: the voter answers nobody, agents stop csvfs's I/O, and
 //! the other nodes take over.
 
-mod absent;
 pub(crate) mod backup;
 pub(crate) mod check;
 pub(crate) mod handler;
 mod history;
 pub(crate) mod lifecycle;
-pub(crate) mod load;
 pub(crate) mod local;
 pub(crate) mod manager;
 pub(crate) mod open_files;
 pub(crate) mod stop;
-mod system_disk;
-mod version;
 pub(crate) mod view;
 pub(crate) mod witness_admission;
 
@@ -36,6 +32,13 @@ use crate::groups::clients::{self, Clients};
 use crate::groups::fit::{self, FitWatch};
 use crate::groups::service::GroupService;
 use crate::groups::{self, Groups};
+use crate::membership::heartbeats::{Beats, Liveness};
+use crate::membership::host_probe::HostProbe;
+use crate::membership::load::{self, Load};
+use crate::membership::rejoin::Rejoin;
+use crate::membership::reporter::Reporter;
+use crate::membership::self_fencing::SelfFencing;
+use crate::membership::{system_disk, version};
 use crate::network::address_book::AddressBook;
 use crate::network::listener::{self, Listener};
 use crate::network::own_address::{AddressAdvice, AddressWatch};
@@ -61,6 +64,7 @@ use crate::volumes::{Volumes, hung_paths, trim};
 use crate::witness::driver::{DiskWitness, Driver};
 use crate::witness::setup::WitnessSetup;
 use anyhow::Result;
+use csv_cluster::membership::Input;
 use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};
 use csv_net::{Peers, PeersOptions, Secrets, ServerOptions};
 use csv_types::NodeId;
@@ -76,10 +80,12 @@ const VOTE_LIMIT: Duration = Duration::from_secs(5);
 /// See the module.
 pub(crate) struct Engine {
     pub(crate) node: LocalNode,
+    pub(crate) liveness: Liveness,
+    report_changed: Callback,
     pub(crate) group_service: Arc<GroupService>,
     fit: Arc<FitWatch>,
     clients: Arc<Clients>,
-    load: load::Load,
+    load: Arc<Load>,
     pub(crate) witness_setup: WitnessSetup,
     pub(crate) removal: Removal,
     pub(crate) book: Arc<AddressBook>,
@@ -98,14 +104,10 @@ pub(crate) struct Engine {
     pub(crate) disk_witness: Arc<DiskWitness>,
 
     /// The manager looks again.
-    planning: tokio::sync::Notify,
+    planning: Arc<tokio::sync::Notify>,
 
     pub(crate) routes: Arc<Routes>,
     address_advice: AddressAdvice,
-    /// Nodes of which it is being asked whether only their csvd has ended.
-    doubted: absent::Doubted,
-    /// It is being looked whether this node may begin a new life.
-    renewing: AtomicBool,
 
     listener: Arc<Listener>,
 }
@@ -152,7 +154,27 @@ impl Engine {
         let volumes = Arc::new(Volumes::new(node.clone(), scanner.clone()));
         let (groups, routes) =
             (Arc::new(Groups::new()), Arc::new(Routes::new(node.clone(), peers.datagrams())));
+        let (fit, load, planning): (Arc<FitWatch>, Arc<Load>, Arc<tokio::sync::Notify>) = Default::default();
+        let reporter = Reporter {
+            node: node.clone(),
+            volumes: volumes.clone(),
+            groups: groups.clone(),
+            fit: fit.clone(),
+            load: load.clone(),
+            reports: reports.clone(),
+            planning: planning.clone(),
+        };
         let engine = Arc::new(Engine {
+            liveness: Liveness {
+                node: node.clone(),
+                consensus: consensus.clone(),
+                proposer: proposer.clone(),
+                peers: peers.clone(),
+                detector: detector.clone(),
+                reports: reports.clone(),
+                quorum: control.quorum.clone(),
+            },
+            report_changed: Arc::new(move || reporter.update()),
             group_service: Arc::new(GroupService::new(
                 node.clone(),
                 proposer.clone(),
@@ -160,9 +182,9 @@ impl Engine {
                 peers.clone(),
                 routes.clone(),
             )),
-            fit: Arc::default(),
+            fit,
             clients: Arc::default(),
-            load: load::Load::default(),
+            load,
             witness_setup: WitnessSetup {
                 node: node.clone(),
                 proposer: proposer.clone(),
@@ -185,12 +207,10 @@ impl Engine {
             consensus: consensus.clone(),
             peers: peers.clone(),
             detector: detector.clone(),
-            planning: tokio::sync::Notify::new(),
+            planning,
 
             routes,
             address_advice: AddressAdvice::default(),
-            doubted: absent::Doubted::default(),
-            renewing: AtomicBool::new(false),
 
             listener: Arc::default(),
             node: node.clone(),
@@ -232,11 +252,11 @@ impl Engine {
         );
         hung_paths::watch(self, self.proposer.clone(), self.peers.clone(), self.volumes.clone());
         history::watch(self);
-        tokio::spawn(system_disk::announce_failure(self.clone()));
+        tokio::spawn(system_disk::announce_failure(self.node.clone(), self.consensus.clone()));
         trim::watch(self, self.proposer.clone(), self.volumes.clone());
         tokio::spawn(manager::manage(self.clone()));
-        tokio::spawn(self.clone().watch_self());
-        tokio::spawn(self.clone().tell_version());
+        self.start_membership(self.report_changed.clone(), wake_agents);
+        tokio::spawn(version::record(self.node.clone(), self.proposer.clone()));
         let (woken, report_changed) = (self.groups.clone(), self.agent_links().report_changed);
         let volumes = Sources {
             node: self.node.clone(),
@@ -245,7 +265,12 @@ impl Engine {
             wake: Arc::new(move || woken.wake()),
         };
         groups::start(self.group_service.clone(), volumes, self.forwarder.clone(), report_changed.clone())?;
-        tokio::spawn(load::watch_load(self.clone()));
+        tokio::spawn(load::watch_load(
+            self.node.clone(),
+            self.proposer.clone(),
+            self.load.clone(),
+            report_changed.clone(),
+        ));
         tokio::spawn(fit::watch(self.node.clone(), self.fit.clone(), report_changed));
         clients::watch(self, self.clients.clone(), self.peers.clone());
         let raft = self.consensus.raft().clone();
@@ -256,14 +281,47 @@ impl Engine {
         Ok(())
     }
 
+    fn start_membership(&self, report_changed: Callback, wake_agents: Callback) {
+        let (node, liveness) = (self.node.clone(), self.liveness.clone());
+        let (book, probe) =
+            (self.book.clone(), Arc::new(HostProbe::new(liveness.clone(), self.book.clone())));
+        let fencing = SelfFencing {
+            node: node.clone(),
+            raft: self.consensus.raft().clone(),
+            proposer: self.proposer.clone(),
+            quorum: self.control.quorum.clone(),
+            address_advice: self.address_advice.clone(),
+            on_change: wake_agents,
+        };
+        let rejoin = Arc::new(Rejoin {
+            node: node.clone(),
+            incarnation: self.control.incarnation.clone(),
+            volumes: self.volumes.clone(),
+            groups: self.groups.clone(),
+            report_changed,
+            is_checking: AtomicBool::new(false),
+        });
+        tokio::spawn(async move {
+            let mut ticks = tokio::time::interval(Duration::from_millis(200));
+            ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            while !node.is_stopping() {
+                ticks.tick().await;
+                liveness.step(&Input::Tick { at_ms: node.quorum.now_ms() });
+                probe.probe_silent();
+                fencing.check();
+                rejoin.check();
+                book.identify_callers();
+            }
+        });
+    }
+
     fn agent_links(self: &Arc<Self>) -> AgentLinks {
-        let engine = self.clone();
         AgentLinks {
             node: self.node.clone(),
             proposer: self.proposer.clone(),
             reports: self.reports.clone(),
             routes: self.routes.clone(),
-            report_changed: Arc::new(move || engine.report_changed()),
+            report_changed: self.report_changed.clone(),
         }
     }
 
@@ -299,7 +357,7 @@ impl Engine {
                 (settings.heartbeat_ms, settings.silence_ms())
             };
             if rhythm.replace((heartbeat_ms, silence_ms)) != Some((heartbeat_ms, silence_ms)) {
-                let beats = Arc::new(handler::Beats::of(&self));
+                let beats = Arc::new(Beats::of(&self.liveness));
                 self.peers.start_beats(beats, Duration::from_millis(heartbeat_ms));
             }
             self.volumes.wake_all();
@@ -308,19 +366,6 @@ impl Engine {
                 return;
             }
         }
-    }
-
-    /// Begins a new life if this node was given up. Every csvfs is asked for that, and may not answer: the loop that
-    /// looks for contact does not wait for it.
-    fn renew_incarnation_aside(self: &Arc<Self>) {
-        if self.is_up() || self.renewing.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        let engine = self.clone();
-        tokio::task::spawn_blocking(move || {
-            engine.renew_incarnation();
-            engine.renewing.store(false, Ordering::Release);
-        });
     }
 
     /// Since when this node's copy of the database may be behind (Unix ms), if it reaches no majority.

@@ -1,13 +1,15 @@
 //! After an update of its software a node says so: the cluster's feature level can be raised only when every node's record
 //! has one that knows it.
 
-use super::Engine;
-use super::lifecycle::{LIMIT, VERSION};
-use crate::node::proposer::Failed;
+use crate::node::LocalNode;
+use crate::node::proposer::{Failed, Proposer};
 use csv_cluster::db::{ClusterDb, Command, FEATURE_LEVEL};
 use csv_types::NodeId;
-use std::sync::Arc;
 use std::time::Duration;
+
+/// Version of this software, for people.
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+const LIMIT: Duration = Duration::from_secs(20);
 
 /// Between tries.
 const AGAIN: Duration = Duration::from_secs(2);
@@ -19,28 +21,25 @@ fn news(db: &ClusterDb, me: NodeId, feature_level: u32, version: &str) -> Option
     (!same).then(|| Command::NodeVersion { node: me, feature_level, version: version.to_owned() })
 }
 
-impl Engine {
-    /// Runs until the database knows this node's software. It may see an old database first, so it does not end before the
-    /// node has been in contact with the majority.
-    pub(super) async fn tell_version(self: Arc<Self>) {
-        while !self.is_stopping() {
-            let contact = self.in_contact();
-            let news = news(&self.db.read(), self.me(), FEATURE_LEVEL, VERSION);
-            match news.filter(|_| contact) {
-                Some(news) => match self.proposer.propose(news, LIMIT).await {
-                    Ok(_) => return,
-                    Err(Failed::Refused(why)) => {
-                        let text =
-                            format!("cannot record this node's software version in the cluster: {why}");
-                        return self.event("", "version-refused", text);
-                    }
-                    Err(error) => tracing::debug!(%error, "this node's software is not known yet"),
-                },
-                None if contact && self.db.read().nodes.contains_key(&self.me()) => return,
-                None => {}
-            }
-            tokio::time::sleep(AGAIN).await;
+/// Runs until the database knows this node's software. It may see an old database first, so it does not end before the
+/// node has been in contact with the majority.
+pub(crate) async fn record(node: LocalNode, proposer: Proposer) {
+    while !node.is_stopping() {
+        let contact = node.in_contact();
+        let news = news(&node.db.read(), node.me(), FEATURE_LEVEL, VERSION);
+        match news.filter(|_| contact) {
+            Some(news) => match proposer.propose(news, LIMIT).await {
+                Ok(_) => return,
+                Err(Failed::Refused(why)) => {
+                    let text = format!("cannot record this node's software version in the cluster: {why}");
+                    return node.event("", "version-refused", text);
+                }
+                Err(error) => tracing::debug!(%error, "this node's software is not known yet"),
+            },
+            None if contact && node.db.read().nodes.contains_key(&node.me()) => return,
+            None => {}
         }
+        tokio::time::sleep(AGAIN).await;
     }
 }
 

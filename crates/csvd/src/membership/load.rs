@@ -1,7 +1,9 @@
 //! How busy this machine is, for its report: placement and balancing go by it.
 
-use super::{Engine, system_disk};
+use super::system_disk;
 use crate::node::clock::unix_ms;
+use crate::node::proposer::Proposer;
+use crate::node::{Callback, LocalNode};
 use csv_cluster::failover::DiskSpace;
 use parking_lot::Mutex;
 use std::fs;
@@ -47,9 +49,14 @@ impl Seen {
 }
 
 /// The loop.
-pub(crate) async fn watch_load(engine: Arc<Engine>) {
+pub(crate) async fn watch_load(
+    node: LocalNode,
+    proposer: Proposer,
+    load: Arc<Load>,
+    report_changed: Callback,
+) {
     let mut before = None;
-    while !engine.is_stopping() {
+    while !node.is_stopping() {
         let now = cpu_times(&fs::read_to_string("/proc/stat").unwrap_or_default());
         let (total_mib, used_mib) = memory(&fs::read_to_string("/proc/meminfo").unwrap_or_default());
         let cpus =
@@ -59,17 +66,16 @@ pub(crate) async fn watch_load(engine: Arc<Engine>) {
             _ => 0,
         };
         before = now;
-        let state_dir = engine.config.state_dir.clone();
+        let state_dir = node.config.state_dir.clone();
         let system_disk =
             tokio::task::spawn_blocking(move || system_disk::space(&state_dir)).await.ok().flatten();
-        let clock_offset_ms = engine
+        let clock_offset_ms = node
             .quorum
             .cut_off()
             .is_none()
-            .then(|| unix_ms().wrapping_sub(engine.proposer.cluster_ms()).cast_signed());
-        *engine.load.0.lock() =
-            Seen { cpus, total_mib, used_mib, cpu_permille, system_disk, clock_offset_ms };
-        engine.report_changed();
+            .then(|| unix_ms().wrapping_sub(proposer.cluster_ms()).cast_signed());
+        *load.0.lock() = Seen { cpus, total_mib, used_mib, cpu_permille, system_disk, clock_offset_ms };
+        report_changed();
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }

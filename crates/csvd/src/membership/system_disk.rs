@@ -1,6 +1,7 @@
 //! The disk that holds this node's database: its free space, and telling the cluster when it has failed.
 
-use super::Engine;
+use crate::consensus::Consensus;
+use crate::node::LocalNode;
 use crate::node::clock::unix_ms;
 use crate::node::events::new_event;
 use crate::node::proposer::Failed;
@@ -23,20 +24,20 @@ pub(super) fn space(state_dir: &Path) -> Option<DiskSpace> {
 }
 
 /// Waits for the database to fail. The node then sends no more heartbeats, so the others would know only that it is silent.
-pub(super) async fn announce_failure(engine: Arc<Engine>) {
-    let Stop::Fatal(why) = engine.consensus.raft().fatal().await else { return };
-    let (node, name) = (engine.me(), engine.identity.name.clone());
+pub(crate) async fn announce_failure(local: LocalNode, consensus: Arc<Consensus>) {
+    let Stop::Fatal(why) = consensus.raft().fatal().await else { return };
+    let (node, name) = (local.me(), local.identity.name.clone());
     let reason = format!("its database has stopped: {why}");
     let message = format!(
         "{name} has stopped its I/O because {reason}; free space or repair its system disk, then restart csvd"
     );
     let event = new_event(EventKind::SelfFenced, unix_ms(), Some(node), &name, message);
     // The leader may have declared the node down already, and then keeps its own reason.
-    let down = Command::NodeDown { node, incarnation: engine.incarnation(), reason, planned: false };
+    let down = Command::NodeDown { node, incarnation: local.incarnation(), reason, planned: false };
     for command in [down, Command::EventAdd { events: vec![event] }] {
         for _ in 0..ATTEMPTS_MAX {
-            match engine.consensus.propose_by_any(command.clone(), PROPOSE_LIMIT).await {
-                Err(Failed::NoLeader(_)) if !engine.is_stopping() => tokio::time::sleep(RETRY_PAUSE).await,
+            match consensus.propose_by_any(command.clone(), PROPOSE_LIMIT).await {
+                Err(Failed::NoLeader(_)) if !local.is_stopping() => tokio::time::sleep(RETRY_PAUSE).await,
                 Ok(_) | Err(_) => break,
             }
         }
