@@ -1,8 +1,9 @@
 //! What the daemon is at one moment: a node of a cluster, with its engine, or a machine that waits to become one.
 
 use crate::consensus::forced_start;
-use crate::engine::{Engine, backup, lifecycle, stop};
+use crate::engine::{Engine, backup, lifecycle};
 use crate::groups::processes::stop_previous_hosts;
+use crate::membership::departure;
 use crate::membership::self_fencing::in_control;
 use crate::network::trust::WITNESS_NODE;
 use crate::node::clock::unix_ms;
@@ -216,7 +217,13 @@ impl Daemon {
             return self.forget_cluster(Some(witness.identity.cluster_id));
         }
         let engine = self.engine()?;
-        self.runtime.block_on(engine.leave())?;
+        self.runtime.block_on(engine.departure.drain())?;
+        engine.history.hand_over();
+        self.runtime.block_on(engine.departure.hand_vote_over())?;
+        engine.control.incarnation.make_last();
+        self.runtime.block_on(engine.groups.stop_all(departure::LIMIT));
+        engine.volumes.stop_all();
+        self.runtime.block_on(engine.departure.evict_self())?;
         self.end(&engine);
         self.forget_cluster(Some(engine.identity.cluster_id))
     }
@@ -329,7 +336,7 @@ impl Daemon {
     /// # Errors
     /// This node is in no cluster.
     pub(crate) fn stop_groups(&self) -> Result<()> {
-        self.runtime.block_on(stop::end_groups(&*self.engine()?));
+        self.runtime.block_on(self.engine()?.departure.end_groups());
         Ok(())
     }
 
@@ -341,32 +348,27 @@ impl Daemon {
         // A second request waits for the first one.
         let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(engine) = self.engine().ok().filter(|engine| !engine.is_stopping()) else { return };
-        self.runtime.block_on(stop::end_groups(&engine));
+        self.runtime.block_on(engine.departure.end_groups());
         engine.control.incarnation.make_last();
         crate::api::LEDGER.helpers.end();
-        self.runtime.block_on(stop::release_roles(&engine));
-        let volumes = engine.volumes.all();
-        for local in &volumes {
-            local.csvfs.collect_events(&self.events);
-        }
-        engine.volumes.stop_all();
-        let in_doubt =
-            volumes.iter().filter(|local| local.agent.may_write_late() || !local.csvfs.has_ended_in_order());
-        let mut to_fence: Vec<String> = in_doubt.map(|local| local.name.clone()).collect();
-        // Nobody has seen whether the last writes of their unmount have failed.
-        to_fence.extend(engine.db.read().volumes_of(engine.me()).into_iter().map(str::to_owned));
+        self.runtime.block_on(engine.departure.release_roles());
+        let to_fence = engine.volumes.stop_for_exit();
         if engine.groups.is_quiet()
             && let Err(error) = engine.control.incarnation.retire()
         {
             tracing::warn!("{error:#}");
         }
-        self.runtime.block_on(stop::say_goodbye(&engine, &to_fence));
+        let return_keys = || engine.volumes.return_keys(&to_fence, Reservation::Stays);
+        self.runtime.block_on(engine.departure.say_goodbye(return_keys));
         self.runtime.block_on(engine.shutdown());
     }
 
     /// Stops this node if the database says so, and returns whether it has.
     pub(crate) fn stop_if_ordered(&self) -> bool {
-        if !self.engine().is_ok_and(|engine| engine.quorum.cut_off().is_none() && stop::is_ordered(&engine)) {
+        if !self
+            .engine()
+            .is_ok_and(|engine| engine.quorum.cut_off().is_none() && engine.departure.is_ordered())
+        {
             return false;
         }
         let _in_a_cluster = self.stop_groups();

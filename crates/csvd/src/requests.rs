@@ -2,7 +2,7 @@
 
 use crate::canonical;
 use crate::daemon::Daemon;
-use crate::engine::{Engine, backup, check, open_files, view, witness_admission};
+use crate::engine::{Engine, backup, check, open_files, view};
 use crate::groups::properties;
 use crate::node::proposer::Failed;
 use crate::node::rpc::AskNode;
@@ -21,7 +21,6 @@ use csv_types::config::LocalConfig;
 use csv_types::{NodeId, VolumeId, input};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use uuid::Uuid;
@@ -54,7 +53,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::Destroy(ask) => reply(ask, |_| daemon.destroy()),
         Is::Rejoin(ask) => reply(ask, |ask| daemon.rejoin(&ask.token, ask.discard)),
         Is::Token(ask) => reply(ask, |ask| {
-            daemon.block_on(engine()?.make_token(Duration::from_secs(ask.valid_s), ask.uses))
+            daemon.block_on(engine()?.admission.make_token(Duration::from_secs(ask.valid_s), ask.uses))
         }),
         Is::Status(ask) => reply(ask, |_| engine().map(|engine| status(&engine, witness_at(&engine)))),
         Is::Db(ask) => reply(ask, |_| Ok(engine()?.db.read().without_secrets())),
@@ -91,9 +90,15 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::MakeDiskWitness(ask) => reply(ask, |ask| {
             daemon.block_on(engine()?.witness_setup.make_disk_witness(ask.device, ask.name, ask.force))
         }),
-        Is::SetWitnessNode(ask) => {
-            reply(ask, |ask| set_witness_node(daemon, ask.name, ask.addr, Duration::from_secs(ask.valid_s)))
-        }
+        Is::SetWitnessNode(ask) => reply(ask, |ask| {
+            let (engine, valid) = (engine()?, Duration::from_secs(ask.valid_s));
+            daemon.block_on(engine.admission.name_witness_node(
+                &engine.witness_setup,
+                ask.name,
+                ask.addr,
+                valid,
+            ))
+        }),
         Is::ForceStart(ask) => reply(ask, |ask| daemon.force_start(&ask.name)),
         Is::AddVolume(ask) => reply(ask, |ask| add_volume(daemon, &ask.name, &ask.preferred, ask.lun)),
         Is::RemoveVolume(ask) => {
@@ -172,12 +177,6 @@ fn record_repair(daemon: &Daemon, key: String, value: Option<String>) -> Result<
         bail!("{key} is not a repair record of any volume");
     }
     order(daemon, Command::Property { key, value }).map(drop)
-}
-
-fn set_witness_node(daemon: &Daemon, name: String, addr: IpAddr, valid: Duration) -> Result<String> {
-    let engine = daemon.engine()?;
-    csv_net::pki::check_node_name(&name)?;
-    daemon.block_on(witness_admission::name_witness_node(&engine, name, addr, valid))
 }
 
 fn add_volume(daemon: &Daemon, name: &str, preferred: &[String], lun: Option<PathBuf>) -> Result<Applied> {

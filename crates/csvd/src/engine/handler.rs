@@ -87,7 +87,7 @@ impl Handler for NodeHandler {
     }
 
     async fn join(&self, joining: Joining) -> Result<JoinGrant, Refusal> {
-        self.0.admit_node(joining).await
+        self.0.admission.admit_node(joining).await
     }
 
     fn is_node(&self, addr: std::net::IpAddr) -> bool {

@@ -16,14 +16,11 @@
 pub(crate) mod backup;
 pub(crate) mod check;
 pub(crate) mod handler;
-mod history;
 pub(crate) mod lifecycle;
 pub(crate) mod local;
 pub(crate) mod manager;
 pub(crate) mod open_files;
-pub(crate) mod stop;
 pub(crate) mod view;
-pub(crate) mod witness_admission;
 
 use crate::consensus::Consensus;
 use crate::consensus::transport::Net;
@@ -32,7 +29,10 @@ use crate::groups::clients::{self, Clients};
 use crate::groups::fit::{self, FitWatch};
 use crate::groups::service::GroupService;
 use crate::groups::{self, Groups};
+use crate::membership::admission::Admission;
+use crate::membership::departure::Departure;
 use crate::membership::heartbeats::{Beats, Liveness};
+use crate::membership::history::HistoryCopier;
 use crate::membership::host_probe::HostProbe;
 use crate::membership::load::{self, Load};
 use crate::membership::rejoin::Rejoin;
@@ -65,21 +65,18 @@ use crate::witness::driver::{DiskWitness, Driver};
 use crate::witness::setup::WitnessSetup;
 use anyhow::Result;
 use csv_cluster::membership::Input;
-use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};
 use csv_net::{Peers, PeersOptions, Secrets, ServerOptions};
-use csv_types::NodeId;
 use csv_types::config::LocalConfig;
-use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
-
-/// For the vote of a node that stops to be taken.
-const VOTE_LIMIT: Duration = Duration::from_secs(5);
 
 /// See the module.
 pub(crate) struct Engine {
     pub(crate) node: LocalNode,
+    pub(crate) departure: Departure,
+    pub(crate) history: HistoryCopier,
+    pub(crate) admission: Admission,
     pub(crate) liveness: Liveness,
     report_changed: Callback,
     pub(crate) group_service: Arc<GroupService>,
@@ -165,6 +162,20 @@ impl Engine {
             planning: planning.clone(),
         };
         let engine = Arc::new(Engine {
+            departure: Departure {
+                node: node.clone(),
+                consensus: consensus.clone(),
+                proposer: proposer.clone(),
+                groups: groups.clone(),
+            },
+            history: HistoryCopier {
+                node: node.clone(),
+                proposer: proposer.clone(),
+                peers: peers.clone(),
+                detector: detector.clone(),
+                ledger: &crate::api::LEDGER,
+            },
+            admission: Admission { node: node.clone(), proposer: proposer.clone() },
             liveness: Liveness {
                 node: node.clone(),
                 consensus: consensus.clone(),
@@ -251,7 +262,7 @@ impl Engine {
             wake_agents.clone(),
         );
         hung_paths::watch(self, self.proposer.clone(), self.peers.clone(), self.volumes.clone());
-        history::watch(self);
+        self.history.clone().watch();
         tokio::spawn(system_disk::announce_failure(self.node.clone(), self.consensus.clone()));
         trim::watch(self, self.proposer.clone(), self.volumes.clone());
         tokio::spawn(manager::manage(self.clone()));
@@ -325,24 +336,6 @@ impl Engine {
         }
     }
 
-    /// Looks at something in a thread of its own. `look` says how long until the next time, and `None` when the engine is gone,
-    /// which the thread does not keep.
-    pub(crate) fn repeat(
-        self: &Arc<Self>,
-        name: &'static str,
-        mut look: impl FnMut(&Weak<Engine>) -> Option<Duration> + Send + 'static,
-    ) {
-        let engine = Arc::downgrade(self);
-        let started = std::thread::Builder::new().name(name.into()).spawn(move || {
-            while let Some(pause) = look(&engine) {
-                std::thread::sleep(pause);
-            }
-        });
-        if let Err(error) = started {
-            tracing::error!(%error, name, "cannot start a thread; its work will not be done");
-        }
-    }
-
     /// Starts the heartbeats, and carries changes of the database to whoever has to act on them.
     async fn follow_database(self: Arc<Self>) {
         let mut changes = self.db.changes();
@@ -376,22 +369,6 @@ impl Engine {
         Some(self.proposer.cluster_ms().saturating_sub(age_ms))
     }
 
-    /// Does this node own a volume or a group?
-    pub(crate) fn has_something(&self) -> bool {
-        let db = self.db.read();
-        !db.volumes_of(self.me()).is_empty() || !db.groups_of(self.me()).is_empty()
-    }
-
-    /// Waits until the others have a majority without this node and the witness that runs on it. Not for ever.
-    async fn is_expendable(&self, limit: Duration) -> bool {
-        let witness = self.consensus.witness.get().is_some();
-        let expendable = |metrics: &csv_raft::Metrics| {
-            is_expendable(self.me(), witness, &metrics.voters)
-                || may_stop_with_vote(&self.db.read(), self.me(), &metrics.voters)
-        };
-        self.consensus.raft().wait_for(limit, expendable).await.is_ok()
-    }
-
     /// Ends everything; the engine is of no use afterwards.
     pub(crate) async fn shutdown(&self) {
         self.control.stopping.store(true, Ordering::Release);
@@ -400,34 +377,5 @@ impl Engine {
         self.disk_witness.stop().await;
         self.consensus.raft().shutdown().await;
         self.listener.stop().await;
-    }
-}
-
-/// Has that node no vote, and have the others a majority without it and the witness that runs there?
-fn is_expendable(node: NodeId, witness: bool, voters: &[BTreeSet<u64>]) -> bool {
-    let own = u64::from(node.0);
-    let stays = |voter: &&u64| **voter != own && !(witness && **voter == VoterId::WITNESS.0);
-    voters
-        .iter()
-        .all(|voters| !voters.contains(&own) && voters.iter().filter(stays).count() >= majority(voters.len()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_node_goes_when_the_others_have_a_majority_without_it() {
-        let w = VoterId::WITNESS.0;
-        let goes = |witness: bool, voters: &[&[u64]]| {
-            let voters: Vec<_> = voters.iter().map(|set| set.iter().copied().collect()).collect();
-            is_expendable(NodeId(1), witness, &voters)
-        };
-        assert!(!goes(false, &[&[1]]), "the only vote of a pair");
-        assert!(!goes(false, &[&[1, 2], &[2]]), "half of a change");
-        assert!(goes(false, &[&[2]]));
-        assert!(!goes(true, &[&[2, w]]), "the witness goes with it");
-        assert!(goes(false, &[&[2, w]]));
-        assert!(goes(true, &[&[2, 3, w]]));
     }
 }

@@ -1,6 +1,9 @@
 //! This node as a member of its cluster: joining, heartbeats, self-fencing, the leader's work, and stopping.
 
+pub(crate) mod admission;
+pub(crate) mod departure;
 pub(crate) mod heartbeats;
+pub(crate) mod history;
 pub(crate) mod host_probe;
 pub(crate) mod load;
 pub(crate) mod rejoin;

@@ -117,6 +117,24 @@ impl Volumes {
         let scanner = self.scanner.clone();
         tokio::task::spawn_blocking(move || scanner.carries(&device, id)).await.unwrap_or(false)
     }
+
+    /// Copies the new events of each csvfs to the node's log.
+    pub(crate) fn collect_events(&self) {
+        self.all().iter().for_each(|local| local.csvfs.collect_events(&self.node.events));
+    }
+
+    /// As [`Volumes::stop_all`]. Returns the volumes on which a write of this node may still land.
+    pub(crate) fn stop_for_exit(&self) -> Vec<String> {
+        let volumes = self.all();
+        self.collect_events();
+        self.stop_all();
+        let in_doubt =
+            volumes.iter().filter(|local| local.agent.may_write_late() || !local.csvfs.has_ended_in_order());
+        let mut to_fence: Vec<String> = in_doubt.map(|local| local.name.clone()).collect();
+        // It is not known whether the last writes of their unmount have failed.
+        to_fence.extend(self.node.db.read().volumes_of(self.node.me()).into_iter().map(str::to_owned));
+        to_fence
+    }
 }
 
 impl VolumeDevices for Volumes {
