@@ -1,10 +1,10 @@
 //! What the daemon is at one moment: a node of a cluster, with its engine, or a machine that waits to become one.
 
 use crate::consensus::forced_start;
-use crate::engine::{Engine, backup, lifecycle};
+use crate::engine::Engine;
 use crate::groups::processes::stop_previous_hosts;
-use crate::membership::departure;
 use crate::membership::self_fencing::in_control;
+use crate::membership::{backup, departure, join};
 use crate::network::trust::WITNESS_NODE;
 use crate::node::clock::unix_ms;
 use crate::node::events::Events;
@@ -22,6 +22,9 @@ use uuid::Uuid;
 
 /// For the groups of a cluster that this node abandons to go offline. Each resource has its own timeout, which ends it sooner.
 const OFFLINE_LIMIT: Duration = Duration::from_secs(600);
+
+/// For the only voter to elect itself.
+const LEAD_LIMIT: Duration = Duration::from_secs(20);
 
 /// How long a shutdown waits for programs that the cluster does not manage to close their files, as csvd.service does.
 const OTHER_PROGRAMS_S: u64 = 30;
@@ -66,19 +69,17 @@ impl Daemon {
             Ok(Some(identity)) if identity.node == WITNESS_NODE => {
                 daemon.note_broken(&anyhow::anyhow!("it is a witness node: start csvd with --witness"));
             }
-            Ok(Some(identity)) => daemon.start_engine(identity),
+            Ok(Some(identity)) => match daemon.start_engine(identity) {
+                Ok(engine) => daemon.set(Some(engine)),
+                Err(error) => daemon.note_broken(&error),
+            },
             Err(error) => daemon.note_broken(&error),
         }
         Ok(daemon)
     }
 
-    fn start_engine(&self, identity: Identity) {
-        let started =
-            self.runtime.block_on(Engine::start(self.config.clone(), identity, self.events.clone()));
-        match started {
-            Ok(engine) => self.set(Some(engine)),
-            Err(error) => self.note_broken(&error),
-        }
+    fn start_engine(&self, identity: Identity) -> Result<Arc<Engine>> {
+        self.runtime.block_on(Engine::start(self.config.clone(), identity, self.events.clone()))
     }
 
     /// Why this node is in a cluster and takes no part, if so.
@@ -178,8 +179,16 @@ impl Daemon {
         if self.as_witness {
             bail!("this csvd is running as a witness; start it without --witness");
         }
-        let made = lifecycle::create(&self.config, self.events.clone(), name, id, settings);
-        let engine = self.runtime.block_on(made)?;
+        let (identity, init) = join::prepare(&self.config, name, id, settings)?;
+        let engine = self.start_engine(identity.clone())?;
+        if let Err(error) =
+            self.runtime.block_on(join::initialize(&engine.consensus, self.config.cluster_port, init))?
+        {
+            self.runtime.block_on(engine.shutdown());
+            identity::set_aside(&self.config.state_dir, unix_ms())?;
+            return Err(error.into());
+        }
+        identity.save(&self.config.state_dir)?;
         self.event(
             "cluster-created",
             format!("cluster {name} was created with this node as its first member"),
@@ -193,16 +202,15 @@ impl Daemon {
         let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         self.not_in_cluster()?;
         if self.as_witness {
-            let identity = self.runtime.block_on(lifecycle::join_as_witness(&self.config, token))?;
+            let identity = self.runtime.block_on(join::join_as_witness(&self.config, token))?;
             let witness = self.runtime.block_on(node::start(&self.config, identity))?;
             let text = format!("this host is the witness node of cluster {}", witness.identity.cluster_name);
             self.event("cluster-joined", text);
             *self.witness.lock().unwrap_or_else(PoisonError::into_inner) = Some(witness);
             return Ok(());
         }
-        let admitted = self.runtime.block_on(lifecycle::ask_to_join(&self.config, token, false))?;
-        let settled = lifecycle::settle(&self.config, self.events.clone(), &admitted);
-        let engine = self.runtime.block_on(settled)?;
+        let admitted = self.runtime.block_on(join::ask_to_join(&self.config, token, false))?;
+        let engine = self.start_engine(admitted.keep(&self.config)?)?;
         self.event("cluster-joined", format!("this node joined cluster {}", engine.identity.cluster_name));
         self.set(Some(engine));
         Ok(())
@@ -257,7 +265,7 @@ impl Daemon {
                 engine.identity.cluster_name
             );
         }
-        let admitted = self.runtime.block_on(lifecycle::ask_to_join(&self.config, token, true))?;
+        let admitted = self.runtime.block_on(join::ask_to_join(&self.config, token, true))?;
         if let Some(engine) = former {
             self.runtime.block_on(engine.groups.stop_all(OFFLINE_LIMIT));
             engine.volumes.stop_all();
@@ -267,8 +275,7 @@ impl Daemon {
         // The new life has another number and another key: nothing of the former one may use them.
         stop_previous_hosts(&self.config.run_dir);
         end_leftovers(&self.config.run_dir);
-        let settled = lifecycle::settle(&self.config, self.events.clone(), &admitted);
-        match self.runtime.block_on(settled) {
+        match admitted.keep(&self.config).and_then(|identity| self.start_engine(identity)) {
             Ok(engine) => self.take_part(engine, "cluster-rejoined", "rejoined"),
             Err(error) => {
                 self.note_broken(&error);
@@ -285,8 +292,13 @@ impl Daemon {
             self.not_in_cluster()?;
         }
         let db = backup::read(path)?;
-        let made = backup::restore(&self.config, self.events.clone(), db, others_are_down);
-        let engine = self.runtime.block_on(made)?;
+        let engine =
+            self.start_engine(self.runtime.block_on(backup::restore(&self.config, db, others_are_down))?)?;
+        let leads =
+            engine.consensus.raft().wait_for(LEAD_LIMIT, |metrics| metrics.role == csv_raft::Role::Leader);
+        if self.runtime.block_on(leads).is_err() {
+            tracing::warn!("the restored cluster has no leader yet");
+        }
         self.take_part(engine, "cluster-restored", "was restored as the only node of");
         Ok(())
     }

@@ -2,8 +2,9 @@
 
 use crate::canonical;
 use crate::daemon::Daemon;
-use crate::engine::{Engine, backup, check, open_files, view};
+use crate::engine::{Engine, check, open_files, view};
 use crate::groups::properties;
+use crate::membership::backup;
 use crate::node::proposer::Failed;
 use crate::node::rpc::AskNode;
 use crate::san::scanner::{self, LunScanner};
@@ -104,7 +105,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::RemoveVolume(ask) => {
             reply(ask, |ask| daemon.block_on(engine()?.removal.remove_volume(&ask.name)))
         }
-        Is::Backup(ask) => reply(ask, |_| backup::text(&*engine()?)),
+        Is::Backup(ask) => reply(ask, |_| backup::text(&engine()?.db.read())),
         Is::RecordRepair(ask) => reply(ask, |ask| record_repair(daemon, ask.key, ask.value)),
         Is::Restore(ask) => reply(ask, |ask| daemon.restore(&ask.path, ask.others_are_down)),
         Is::OpenFiles(ask) => {

@@ -13,12 +13,9 @@
 //! Failure: a database that fails (disk) stops the node for good: the voter answers nobody, agents stop csvfs's I/O, and
 //! the other nodes take over.
 
-pub(crate) mod backup;
 pub(crate) mod check;
 pub(crate) mod handler;
-pub(crate) mod lifecycle;
 pub(crate) mod local;
-pub(crate) mod manager;
 pub(crate) mod open_files;
 pub(crate) mod view;
 
@@ -35,6 +32,7 @@ use crate::membership::heartbeats::{Beats, Liveness};
 use crate::membership::history::HistoryCopier;
 use crate::membership::host_probe::HostProbe;
 use crate::membership::load::{self, Load};
+use crate::membership::manager::Manager;
 use crate::membership::rejoin::Rejoin;
 use crate::membership::reporter::Reporter;
 use crate::membership::self_fencing::SelfFencing;
@@ -265,7 +263,17 @@ impl Engine {
         self.history.clone().watch();
         tokio::spawn(system_disk::announce_failure(self.node.clone(), self.consensus.clone()));
         trim::watch(self, self.proposer.clone(), self.volumes.clone());
-        tokio::spawn(manager::manage(self.clone()));
+        tokio::spawn(
+            Manager {
+                node: self.node.clone(),
+                consensus: self.consensus.clone(),
+                liveness: self.liveness.clone(),
+                book: self.book.clone(),
+                witness: self.disk_witness.clone(),
+                planning: self.planning.clone(),
+            }
+            .run(),
+        );
         self.start_membership(self.report_changed.clone(), wake_agents);
         tokio::spawn(version::record(self.node.clone(), self.proposer.clone()));
         let (woken, report_changed) = (self.groups.clone(), self.agent_links().report_changed);

@@ -1,11 +1,11 @@
-//! Creating a cluster, joining one, letting others join, leaving.
+//! Prepares this host to start as a node: of a new cluster, or of one that it joins.
 
-use super::Engine;
-use crate::membership::version::VERSION;
+use super::version::VERSION;
+use crate::consensus::Consensus;
 use crate::network::trust::WITNESS_NODE;
 use crate::node::clock::unix_ms;
-use crate::node::events::Events;
 use crate::node::identity::{self, Identity};
+use crate::node::proposer::{Failed, ReplicatedLog};
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{Command, FEATURE_LEVEL, Init, NewNode, Secrets};
 use csv_net::{JoinGrant, JoinOptions, JoinRequest, NodeKey, Token, write_secrets};
@@ -13,26 +13,30 @@ use csv_raft::RaftNode;
 use csv_types::NodeId;
 use csv_types::config::LocalConfig;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use uuid::Uuid;
 
-pub(crate) const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = Duration::from_secs(20);
 
 /// New ones: a random password.
 pub(super) fn new_secrets() -> Secrets {
     Secrets { smb_password: Uuid::new_v4().simple().to_string(), ..Secrets::default() }
 }
 
-/// Makes a cluster with this node as its first.
-pub(crate) async fn create(
+/// This host's record for the database.
+pub(super) fn new_node(config: &LocalConfig, addr: IpAddr, key: &NodeKey) -> NewNode {
+    let (name, version, cert_sha256) = (config.node.clone(), VERSION.to_owned(), key.sha256.clone());
+    NewNode { name, addr, feature_level: FEATURE_LEVEL, version, cert_sha256 }
+}
+
+/// Writes the key and the empty database of a cluster's first node. [`initialize`] follows when its voter runs.
+pub(crate) fn prepare(
     config: &LocalConfig,
-    events: Events,
     name: &str,
     id: Option<Uuid>,
     settings: Vec<(String, String)>,
-) -> Result<Arc<Engine>> {
+) -> Result<(Identity, Init)> {
     let (addr, id) = (csv_node_tools::address::of_node(config)?, id.unwrap_or_else(Uuid::new_v4));
     let node = NodeId(1);
     let (key, secrets) = (NodeKey::create()?, new_secrets());
@@ -46,25 +50,15 @@ pub(crate) async fn create(
         members: Vec::new(),
     };
     make_storage(config, &identity)?;
-    let engine = Engine::start(config.clone(), identity.clone(), events).await?;
-    let at = SocketAddr::new(addr, config.cluster_port).to_string();
-    let members = BTreeMap::from([(1, RaftNode { name: config.node.clone(), addr: at })]);
-    engine.consensus.raft().initialize(members).await.context("cannot create the database")?;
-    let first = NewNode {
-        name: config.node.clone(),
-        addr,
-        feature_level: FEATURE_LEVEL,
-        version: VERSION.to_owned(),
-        cert_sha256: key.sha256,
-    };
-    let init = Init { name: name.to_owned(), id, node: first, secrets, settings };
-    if let Err(error) = engine.proposer.propose(Command::Init(Box::new(init)), LIMIT).await {
-        engine.shutdown().await;
-        identity::set_aside(&config.state_dir, unix_ms())?;
-        return Err(error.into());
-    }
-    identity.save(&config.state_dir)?;
-    Ok(engine)
+    Ok((identity, Init { name: name.to_owned(), id, node: new_node(config, addr, &key), secrets, settings }))
+}
+
+/// Makes this node the only voter, and proposes the first command.
+pub(crate) async fn initialize(consensus: &Consensus, port: u16, init: Init) -> Result<Result<(), Failed>> {
+    let first =
+        RaftNode { name: init.node.name.clone(), addr: SocketAddr::new(init.node.addr, port).to_string() };
+    consensus.raft().initialize(BTreeMap::from([(1, first)])).await.context("cannot create the database")?;
+    Ok(consensus.propose(Command::Init(Box::new(init)), LIMIT).await.map(drop))
 }
 
 /// A database is never written over.
@@ -118,11 +112,6 @@ pub(crate) async fn ask_to_join(config: &LocalConfig, token: &str, rejoin: bool)
     };
     let grant = csv_net::join(&token, request, &JoinOptions::default()).await?;
     Ok(Admitted { grant, key })
-}
-
-/// Becomes a node of the cluster that let this machine in. What was there is put aside.
-pub(crate) async fn settle(config: &LocalConfig, events: Events, admitted: &Admitted) -> Result<Arc<Engine>> {
-    Engine::start(config.clone(), admitted.keep(config)?, events).await
 }
 
 /// Makes this machine the witness node of the token's cluster.

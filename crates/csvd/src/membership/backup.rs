@@ -9,22 +9,18 @@
 //! Failure: until the identity is written, the last step, this machine is in no cluster and
 //! the restore can be repeated.
 
-use super::Engine;
-use super::lifecycle::aside_remains;
-use crate::membership::version::VERSION;
+use super::join::{aside_remains, new_node};
 use crate::node::clock::unix_ms;
-use crate::node::events::Events;
 use crate::node::identity::{self, Identity};
 use anyhow::{Context, Result, bail};
-use csv_cluster::db::{ClusterDb, FEATURE_LEVEL, NewNode};
+use csv_cluster::db::ClusterDb;
 use csv_net::{NodeKey, Peer, who_is_at, write_secrets};
-use csv_raft::{RaftNode, Role};
+use csv_raft::RaftNode;
 use csv_types::config::LocalConfig;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
@@ -33,8 +29,6 @@ const FORMAT: u32 = 1;
 const BYTES_MAX: u64 = 1 << 30;
 /// For a node of the former cluster to answer.
 const ASK_LIMIT: Duration = Duration::from_secs(3);
-/// For the only voter to elect itself.
-const LEAD_LIMIT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Head {
@@ -77,8 +71,8 @@ fn decode(file: &[u8]) -> Result<ClusterDb> {
 }
 
 /// The contents of a backup file.
-pub(crate) fn text(engine: &Engine) -> Result<String> {
-    Ok(String::from_utf8(encode(&engine.db.read())?)?)
+pub(crate) fn text(db: &ClusterDb) -> Result<String> {
+    Ok(String::from_utf8(encode(db)?)?)
 }
 
 /// Reads a backup.
@@ -94,10 +88,9 @@ pub(crate) fn read(path: &Path) -> Result<ClusterDb> {
 /// Makes a cluster of this machine alone from a backup.
 pub(crate) async fn restore(
     config: &LocalConfig,
-    events: Events,
     mut db: ClusterDb,
     others_are_down: bool,
-) -> Result<Arc<Engine>> {
+) -> Result<Identity> {
     let addr = csv_node_tools::address::of_node(config)?;
     let others = db.nodes.values().filter(|node| node.name != config.node);
     let others: BTreeMap<String, SocketAddr> =
@@ -113,14 +106,7 @@ pub(crate) async fn restore(
         );
     }
     let key = NodeKey::create()?;
-    let node = NewNode {
-        name: config.node.clone(),
-        addr,
-        feature_level: FEATURE_LEVEL,
-        version: VERSION.to_owned(),
-        cert_sha256: key.sha256.clone(),
-    };
-    let me = db.restore_on(unix_ms(), &node)?;
+    let me = db.restore_on(unix_ms(), &new_node(config, addr, &key))?;
     nobody_lives(db.id, others).await?;
     let identity = Identity {
         cluster_id: db.id,
@@ -139,11 +125,7 @@ pub(crate) async fn restore(
         RaftNode { name: config.node.clone(), addr: SocketAddr::new(addr, config.cluster_port).to_string() };
     csv_raft::storage::directory::create_with(&dir, identity.voter(), at, db.encode_snapshot())?;
     identity.save(&config.state_dir)?;
-    let engine = Engine::start(config.clone(), identity, events).await?;
-    if engine.consensus.raft().wait_for(LEAD_LIMIT, |metrics| metrics.role == Role::Leader).await.is_err() {
-        tracing::warn!("the restored cluster has no leader yet");
-    }
-    Ok(engine)
+    Ok(identity)
 }
 
 /// Does any node of the former cluster answer? Whoever says that it is of that cluster is one, whatever key it has by now.
