@@ -1,9 +1,10 @@
 //! This node as the REST API sees it.
 
+use crate::admin::commands::BadProperties;
 use crate::daemon::Daemon;
-use crate::engine::{Engine, view};
+use crate::engine::Engine;
 use crate::node::proposer::Failed;
-use crate::requests::{self, BadProperties};
+use crate::requests;
 use crate::server::Server;
 use csv_api_client::model::{ClusterStatus, Problem, ProblemKind};
 use csv_api_server::{Backend, Result};
@@ -82,15 +83,15 @@ impl Backend for Node {
     }
 
     fn status(&self) -> Result<ClusterStatus> {
-        Ok(requests::status(&*self.engine()?, None))
+        Ok(self.engine()?.view.status(None))
     }
 
     fn stale_since_unix_ms(&self) -> Option<u64> {
-        self.daemon.engine().ok()?.stale_since_unix_ms()
+        self.daemon.engine().ok()?.view.stale_since_unix_ms()
     }
 
     fn view(&self) -> Result<GroupView> {
-        Ok(view::group_view(&*self.engine()?))
+        Ok(self.engine()?.view.group_view())
     }
 
     fn cluster(&self, request: ClusterRequest) -> Result<serde_json::Value> {

@@ -5,8 +5,8 @@
 //! caught: SIGTERM ends csvd alone and leaves every csvfs running for the next csvd, which replaces the stale socket. When
 //! csvd stays away, the others give this node up. `csvctl node stop` moves the volumes away and ends the csvfs processes too.
 
+mod admin;
 mod api;
-mod canonical;
 mod consensus;
 mod console_address;
 mod daemon;
@@ -15,6 +15,7 @@ mod groups;
 mod membership;
 mod network;
 mod node;
+mod node_requests;
 mod requests;
 mod san;
 mod server;

@@ -6,8 +6,9 @@
 mod audit;
 mod renewal;
 
+use crate::admin::open_files;
 use crate::daemon::Daemon;
-use crate::engine::{Engine, check};
+use crate::engine::Engine;
 use crate::requests;
 use crate::supervisor::{Order, Supervisor};
 use crate::volumes::LocalVolume;
@@ -188,7 +189,7 @@ impl Server {
             }
             Request::Task { volume, id, query } => {
                 let engine = self.daemon.engine()?;
-                self.daemon.block_on(engine.see_all_briefly()).map_err(anyhow::Error::msg)?;
+                self.daemon.block_on(engine.view.see_all_briefly()).map_err(anyhow::Error::msg)?;
                 Ok(Answer::Task {
                     is_so: engine.db.read().answer_about_task(volume, &id.to_string(), *query),
                 })
@@ -196,7 +197,9 @@ impl Server {
             Request::Crash { volume } => self.crash(volume, request),
             Request::Locks { volume } => {
                 self.find(volume)?;
-                let (rows, silent) = self.daemon.block_on(check::locks(&self.daemon.engine()?, volume));
+                let engine = self.daemon.engine()?;
+                let (rows, silent) =
+                    self.daemon.block_on(open_files::locks(&engine, &engine.peers, &engine.volumes, volume));
                 Ok(Answer::Locks { rows, silent })
             }
             Request::Fault { volume, fault } if self.is_disk_witness(volume) => {

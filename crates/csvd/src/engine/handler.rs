@@ -1,6 +1,6 @@
 //! What other nodes ask of this one, and the beats that it sends.
 
-use super::{Engine, check};
+use super::Engine;
 use crate::consensus::transport::rpc_of;
 use crate::network::trust;
 use bytes::Bytes;
@@ -83,7 +83,7 @@ impl Handler for NodeHandler {
     }
 
     async fn admin(&self, _peer: Peer, request_json: Bytes) -> Result<Bytes, Refusal> {
-        check::answer_node(&self.0, &request_json).await
+        crate::node_requests::answer_node(&self.0, &request_json).await
     }
 
     async fn join(&self, joining: Joining) -> Result<JoinGrant, Refusal> {

@@ -13,12 +13,11 @@
 //! Failure: a database that fails (disk) stops the node for good: the voter answers nobody, agents stop csvfs's I/O, and
 //! the other nodes take over.
 
-pub(crate) mod check;
 pub(crate) mod handler;
-pub(crate) mod local;
-pub(crate) mod open_files;
-pub(crate) mod view;
 
+use crate::admin::commands::Commands;
+use crate::admin::validation::Validator;
+use crate::admin::view::ClusterView;
 use crate::consensus::Consensus;
 use crate::consensus::transport::Net;
 use crate::groups::availability::Sources;
@@ -72,6 +71,9 @@ use std::time::Duration;
 /// See the module.
 pub(crate) struct Engine {
     pub(crate) node: LocalNode,
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) commands: Commands,
+    pub(crate) validator: Validator,
     pub(crate) departure: Departure,
     pub(crate) history: HistoryCopier,
     pub(crate) admission: Admission,
@@ -79,7 +81,7 @@ pub(crate) struct Engine {
     report_changed: Callback,
     pub(crate) group_service: Arc<GroupService>,
     fit: Arc<FitWatch>,
-    clients: Arc<Clients>,
+    pub(crate) clients: Arc<Clients>,
     load: Arc<Load>,
     pub(crate) witness_setup: WitnessSetup,
     pub(crate) removal: Removal,
@@ -159,7 +161,35 @@ impl Engine {
             reports: reports.clone(),
             planning: planning.clone(),
         };
+        let group_service = Arc::new(GroupService::new(
+            node.clone(),
+            proposer.clone(),
+            groups.clone(),
+            peers.clone(),
+            routes.clone(),
+        ));
+        let disk_witness = Arc::new(DiskWitness::new());
+        let view = Arc::new(ClusterView {
+            node: node.clone(),
+            consensus: consensus.clone(),
+            peers: peers.clone(),
+            detector: detector.clone(),
+            reports: reports.clone(),
+            witness: disk_witness.clone(),
+        });
         let engine = Arc::new(Engine {
+            view: view.clone(),
+            commands: Commands {
+                node: node.clone(),
+                consensus: consensus.clone(),
+                groups: group_service.clone(),
+            },
+            validator: Validator {
+                node: node.clone(),
+                peers: peers.clone(),
+                view: view.clone(),
+                devices: volumes.clone(),
+            },
             departure: Departure {
                 node: node.clone(),
                 consensus: consensus.clone(),
@@ -184,13 +214,7 @@ impl Engine {
                 quorum: control.quorum.clone(),
             },
             report_changed: Arc::new(move || reporter.update()),
-            group_service: Arc::new(GroupService::new(
-                node.clone(),
-                proposer.clone(),
-                groups.clone(),
-                peers.clone(),
-                routes.clone(),
-            )),
+            group_service: group_service.clone(),
             fit,
             clients: Arc::default(),
             load,
@@ -226,7 +250,7 @@ impl Engine {
             control,
             secrets,
             shared: SharedSecrets::default(),
-            disk_witness: Arc::new(DiskWitness::new()),
+            disk_witness,
         });
         engine.open().await?;
         Ok(engine)
@@ -367,14 +391,6 @@ impl Engine {
                 return;
             }
         }
-    }
-
-    /// Since when this node's copy of the database may be behind (Unix ms), if it reaches no majority.
-    pub(crate) fn stale_since_unix_ms(&self) -> Option<u64> {
-        self.quorum.cut_off().filter(|_| !self.quorum.is_starting())?;
-        // What was before this csvd began is not known to it.
-        let age_ms = self.quorum.now_ms().saturating_sub(self.quorum.last_contact().unwrap_or(0));
-        Some(self.proposer.cluster_ms().saturating_sub(age_ms))
     }
 
     /// Ends everything; the engine is of no use afterwards.

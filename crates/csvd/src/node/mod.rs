@@ -163,4 +163,14 @@ impl LocalNode {
             }
         }
     }
+
+    /// The numbers and names of the other nodes.
+    pub(crate) fn other_nodes(&self) -> Vec<(NodeId, String)> {
+        let db = self.db.read();
+        db.nodes
+            .values()
+            .filter(|node| node.id != self.me())
+            .map(|node| (node.id, node.name.clone()))
+            .collect()
+    }
 }
