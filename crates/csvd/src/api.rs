@@ -1,11 +1,11 @@
 //! This node as the REST API sees it.
 
 use crate::admin::commands::BadProperties;
-use crate::daemon::Daemon;
-use crate::engine::Engine;
+use crate::admin::socket::Server;
+use crate::admin::view::ClusterView;
+use crate::admin::{Current, Dispatch};
+use crate::node::events::Events;
 use crate::node::proposer::Failed;
-use crate::requests;
-use crate::server::Server;
 use csv_api_client::model::{ClusterStatus, Problem, ProblemKind};
 use csv_api_server::{Backend, Result};
 use csv_cluster::db::ClusterDb;
@@ -22,46 +22,33 @@ use std::sync::{Arc, LazyLock, Weak};
 pub(crate) static LEDGER: LazyLock<Ledger> = LazyLock::new(Ledger::default);
 
 /// Volumes and guests do without the API, so csvd goes on when it cannot be served.
-pub(crate) fn start(
-    daemon: &Arc<Daemon>,
-    server: &Arc<Server>,
-    config_path: &Path,
-    sockets: anyhow::Result<csv_api_server::Sockets>,
-) {
-    let node = Node {
-        daemon: daemon.clone(),
-        server: server.clone(),
-        config_path: config_path.to_owned(),
-        snapshot: Mutex::default(),
-    };
+pub(crate) fn start(node: Node, sockets: anyhow::Result<csv_api_server::Sockets>) {
+    let events = node.events.clone();
     if let Err(error) = sockets.and_then(|sockets| csv_api_server::start(Arc::new(node), sockets)) {
-        daemon.event("web-failed", format!("the API is unavailable until csvd is restarted: {error:#}"));
+        events.add("", "web-failed", format!("the API is unavailable until csvd is restarted: {error:#}"));
     }
 }
 
-struct Node {
-    daemon: Arc<Daemon>,
-    server: Arc<Server>,
-    config_path: PathBuf,
-    snapshot: Mutex<Option<Snapshot>>,
+pub(crate) struct Node {
+    pub(crate) config: LocalConfig,
+    pub(crate) config_path: PathBuf,
+    pub(crate) events: Events,
+    pub(crate) view: Current<Arc<ClusterView>>,
+    pub(crate) dispatch: Dispatch,
+    pub(crate) server: Arc<Server>,
+    pub(crate) snapshot: Mutex<Option<Snapshot>>,
 }
 
 /// Requests share a copy of the database until it changes, so that none of them holds the engine's lock.
-struct Snapshot {
-    of: Weak<Engine>,
+pub(crate) struct Snapshot {
+    of: Weak<ClusterView>,
     version: u64,
     db: Arc<ClusterDb>,
 }
 
-impl Node {
-    fn engine(&self) -> Result<Arc<Engine>> {
-        self.daemon.engine().map_err(Problem::conflict)
-    }
-}
-
 impl Backend for Node {
     fn config(&self) -> &LocalConfig {
-        &self.daemon.config
+        &self.config
     }
 
     fn config_path(&self) -> &Path {
@@ -69,33 +56,33 @@ impl Backend for Node {
     }
 
     fn db(&self) -> Result<Arc<ClusterDb>> {
-        let (engine, mut snapshot) = (self.engine()?, self.snapshot.lock());
-        let (of, version) = (Arc::downgrade(&engine), *engine.db.changes().borrow());
+        let (view, mut snapshot) = ((self.view)().map_err(Problem::conflict)?, self.snapshot.lock());
+        let (of, version) = (Arc::downgrade(&view), *view.node.db.changes().borrow());
         snapshot.take_if(|kept| kept.version != version || !kept.of.ptr_eq(&of));
         Ok(snapshot
-            .get_or_insert_with(|| Snapshot { of, version, db: Arc::new(engine.db.read().clone()) })
+            .get_or_insert_with(|| Snapshot { of, version, db: Arc::new(view.node.db.read().clone()) })
             .db
             .clone())
     }
 
     fn property(&self, key: &str) -> Option<String> {
-        self.daemon.engine().ok()?.db.read().properties.get(key).cloned()
+        (self.view)().ok()?.node.db.read().properties.get(key).cloned()
     }
 
     fn status(&self) -> Result<ClusterStatus> {
-        Ok(self.engine()?.view.status(None))
+        Ok((self.view)().map_err(Problem::conflict)?.status(None))
     }
 
     fn stale_since_unix_ms(&self) -> Option<u64> {
-        self.daemon.engine().ok()?.view.stale_since_unix_ms()
+        (self.view)().ok()?.stale_since_unix_ms()
     }
 
     fn view(&self) -> Result<GroupView> {
-        Ok(self.engine()?.view.group_view())
+        Ok((self.view)().map_err(Problem::conflict)?.group_view())
     }
 
     fn cluster(&self, request: ClusterRequest) -> Result<serde_json::Value> {
-        requests::answer(&self.daemon, request).map_err(problem)
+        (self.dispatch)(request).map_err(problem)
     }
 
     fn volume(&self, request: &Request) -> Result<Answer> {
@@ -107,7 +94,7 @@ impl Backend for Node {
     }
 
     fn event(&self, kind: &str, text: String) {
-        self.daemon.event(kind, text);
+        self.events.add("", kind, text);
     }
 }
 

@@ -1,7 +1,8 @@
 //! Keeps the console's address on its node from the stop of its group until csvd exits, so that a browser can follow a shutdown of
 //! the cluster to its end (decision 078). No group starts during a shutdown, so no other node takes the address.
 
-use crate::daemon::Daemon;
+use crate::admin::Current;
+use crate::node::LocalNode;
 use csv_cluster::db::{CONSOLE_ADDRESS, ClusterDb, ResourceState};
 use csv_resource_host::types::ip::Lease;
 use csv_types::NodeId;
@@ -48,12 +49,12 @@ impl Hold {
 }
 
 /// Returns, and removes the address, when the sender of `end` is dropped.
-pub(crate) fn keep(daemon: &Daemon, end: &Receiver<()>) {
+pub(crate) fn keep(node: &Current<LocalNode>, end: &Receiver<()>) {
     let (mut hold, mut lease, mut renewed) = (Hold::None, None::<Lease>, Instant::now());
     while end.recv_timeout(CHECK_EVERY) == Err(RecvTimeoutError::Timeout) {
-        hold = daemon.engine().map_or(Hold::None, |engine| {
-            let has_quorum = engine.quorum.cut_off().is_none();
-            hold.next(&engine.db.read(), engine.me(), has_quorum)
+        hold = node().map_or(Hold::None, |node| {
+            let has_quorum = node.quorum.cut_off().is_none();
+            hold.next(&node.db.read(), node.me(), has_quorum)
         });
         let Hold::ByLease(properties) = &hold else {
             lease = None;

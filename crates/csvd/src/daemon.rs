@@ -1,9 +1,9 @@
-//! What the daemon is at one moment: a node of a cluster, with its engine, or a machine that waits to become one.
+//! Changes of this host's membership: each starts or stops the node's parts in the right order.
 
 use crate::consensus::forced_start;
 use crate::engine::Engine;
 use crate::groups::processes::stop_previous_hosts;
-use crate::membership::self_fencing::in_control;
+use crate::host_role::HostRole;
 use crate::membership::{backup, departure, join};
 use crate::network::trust::WITNESS_NODE;
 use crate::node::clock::unix_ms;
@@ -11,11 +11,12 @@ use crate::node::events::Events;
 use crate::node::identity::{self, Identity};
 use crate::supervisor::process::end_leftovers;
 use crate::volumes::keys::Reservation;
-use crate::witness::node::{self, WitnessNode};
+use crate::witness::node;
 use anyhow::{Context, Result, bail};
 use csv_types::config::LocalConfig;
+use parking_lot::Mutex;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 use uuid::Uuid;
@@ -29,17 +30,10 @@ const LEAD_LIMIT: Duration = Duration::from_secs(20);
 /// How long a shutdown waits for programs that the cluster does not manage to close their files, as csvd.service does.
 const OTHER_PROGRAMS_S: u64 = 30;
 
-/// See the module.
 pub(crate) struct Daemon {
-    pub(crate) config: LocalConfig,
-    pub(crate) events: Events,
-    runtime: Runtime,
-    engine: RwLock<Option<Arc<Engine>>>,
-    /// `csvd --witness`: this machine is to be a witness node, and no node.
-    as_witness: bool,
-    witness: Mutex<Option<Arc<WitnessNode>>>,
-    /// Why there is no engine although there is an identity.
-    broken: Mutex<Option<String>>,
+    pub(crate) role: Arc<HostRole<Engine>>,
+    pub(crate) runtime: Runtime,
+    config: LocalConfig,
     /// One change of membership at a time.
     changing: Mutex<()>,
 }
@@ -53,130 +47,38 @@ impl Daemon {
             .thread_name("csvd-net")
             .build()
             .context("cannot start the network threads")?;
-        let daemon = Arc::new(Daemon {
-            config,
-            events,
-            runtime,
-            engine: RwLock::new(None),
-            as_witness,
-            witness: Mutex::new(None),
-            broken: Mutex::new(None),
-            changing: Mutex::new(()),
-        });
-        match Identity::load(&daemon.config.state_dir) {
-            Ok(None) => {}
-            Ok(Some(identity)) if daemon.as_witness => daemon.start_witness(identity),
-            Ok(Some(identity)) if identity.node == WITNESS_NODE => {
-                daemon.note_broken(&anyhow::anyhow!("it is a witness node: start csvd with --witness"));
+        let role = Arc::new(HostRole::new(config.clone(), events, as_witness));
+        let daemon = Arc::new(Daemon { role, runtime, config, changing: Mutex::new(()) });
+        let (role, config) = (&daemon.role, &daemon.config);
+        let started = Identity::load(&config.state_dir).and_then(|identity| match identity {
+            None => Ok(()),
+            Some(identity) if as_witness => daemon
+                .runtime
+                .block_on(node::start(config, identity))
+                .map(|witness| role.set_witness(witness)),
+            Some(identity) if identity.node == WITNESS_NODE => {
+                bail!("it is a witness node: start csvd with --witness")
             }
-            Ok(Some(identity)) => match daemon.start_engine(identity) {
-                Ok(engine) => daemon.set(Some(engine)),
-                Err(error) => daemon.note_broken(&error),
-            },
-            Err(error) => daemon.note_broken(&error),
+            Some(identity) => {
+                let name = identity.cluster_name.clone();
+                daemon.start_engine(identity).map(|engine| role.set_node(engine, name))
+            }
+        });
+        if let Err(error) = started {
+            role.note_broken(&error);
         }
         Ok(daemon)
     }
 
     fn start_engine(&self, identity: Identity) -> Result<Arc<Engine>> {
-        self.runtime.block_on(Engine::start(self.config.clone(), identity, self.events.clone()))
-    }
-
-    /// Why this node is in a cluster and takes no part, if so.
-    fn broken(&self) -> Option<String> {
-        self.broken.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn start_witness(&self, identity: Identity) {
-        match self.runtime.block_on(node::start(&self.config, identity)) {
-            Ok(witness) => {
-                *self.witness.lock().unwrap_or_else(PoisonError::into_inner) = Some(witness);
-            }
-            Err(error) => self.note_broken(&error),
-        }
-    }
-
-    fn note_broken(&self, error: &anyhow::Error) {
-        let text = format!("this node does not take part in its cluster: {error:#}");
-        tracing::error!("{text}");
-        self.event("cluster-not-started", text.clone());
-        // Resources and a csvfs of an earlier csvd: nobody would tell them when this node is given up.
-        stop_previous_hosts(&self.config.run_dir);
-        end_leftovers(&self.config.run_dir);
-        *self.broken.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
-    }
-
-    pub(crate) fn event(&self, kind: &str, message: String) {
-        self.events.add("", kind, message);
-    }
-
-    /// Does csvd do what it has to? Why not, if not.
-    pub(crate) fn in_control(&self) -> Result<(), String> {
-        self.engine
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .as_ref()
-            .map_or(Ok(()), |engine| in_control(engine, &engine.volumes, &engine.groups))
-    }
-
-    fn set(&self, engine: Option<Arc<Engine>>) {
-        *self.engine.write().unwrap_or_else(PoisonError::into_inner) = engine;
-    }
-
-    /// The engine; the error says why there is none.
-    pub(crate) fn engine(&self) -> Result<Arc<Engine>> {
-        if let Some(engine) = &*self.engine.read().unwrap_or_else(PoisonError::into_inner) {
-            return Ok(engine.clone());
-        }
-        if let Some(not_started) = self.broken() {
-            bail!(csv_node_tools::node::NotStarted { not_started });
-        }
-        if let Some(witness) = &*self.witness.lock().unwrap_or_else(PoisonError::into_inner) {
-            return Err(node::only_a_witness(witness));
-        }
-        if self.as_witness {
-            bail!(
-                "{} is not a witness yet: run `csvctl quorum set --node` on a cluster node, then pass the \
-                 token to `csvctl cluster join` here",
-                self.config.node
-            );
-        }
-        bail!(
-            "{} is in no cluster: create one with `csvctl cluster create NAME`, or join one with `csvctl cluster join TOKEN`",
-            self.config.node
-        )
-    }
-
-    /// Runs something of the engine's from a thread that may wait.
-    pub(crate) fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
-        self.runtime.block_on(work)
-    }
-
-    fn not_in_cluster(&self) -> Result<()> {
-        if let Ok(engine) = self.engine() {
-            bail!(
-                "{} is in cluster {} already; run `csvctl cluster leave` to remove it",
-                self.config.node,
-                engine.identity.cluster_name
-            );
-        }
-        if let Some(broken) = self.broken() {
-            bail!("{broken}");
-        }
-        if let Some(witness) = &*self.witness.lock().unwrap_or_else(PoisonError::into_inner) {
-            bail!(
-                "this host is already the witness node of cluster {}; run `csvctl cluster leave` to remove it",
-                witness.identity.cluster_name
-            );
-        }
-        Ok(())
+        self.runtime.block_on(Engine::start(self.config.clone(), identity, self.role.events.clone()))
     }
 
     /// `csvctl cluster create`.
     pub(crate) fn create(&self, name: &str, id: Option<Uuid>, settings: Vec<(String, String)>) -> Result<()> {
-        let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        self.not_in_cluster()?;
-        if self.as_witness {
+        let _one = self.changing.lock();
+        self.role.not_in_cluster()?;
+        if self.role.as_witness {
             bail!("this csvd is running as a witness; start it without --witness");
         }
         let (identity, init) = join::prepare(&self.config, name, id, settings)?;
@@ -189,42 +91,42 @@ impl Daemon {
             return Err(error.into());
         }
         identity.save(&self.config.state_dir)?;
-        self.event(
+        self.role.event(
             "cluster-created",
             format!("cluster {name} was created with this node as its first member"),
         );
-        self.set(Some(engine));
+        self.role.set_node(engine, name.to_owned());
         Ok(())
     }
 
     /// `csvctl cluster join`.
     pub(crate) fn join(&self, token: &str) -> Result<()> {
-        let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        self.not_in_cluster()?;
-        if self.as_witness {
+        let _one = self.changing.lock();
+        self.role.not_in_cluster()?;
+        if self.role.as_witness {
             let identity = self.runtime.block_on(join::join_as_witness(&self.config, token))?;
             let witness = self.runtime.block_on(node::start(&self.config, identity))?;
             let text = format!("this host is the witness node of cluster {}", witness.identity.cluster_name);
-            self.event("cluster-joined", text);
-            *self.witness.lock().unwrap_or_else(PoisonError::into_inner) = Some(witness);
+            self.role.event("cluster-joined", text);
+            self.role.set_witness(witness);
             return Ok(());
         }
         let admitted = self.runtime.block_on(join::ask_to_join(&self.config, token, false))?;
         let engine = self.start_engine(admitted.keep(&self.config)?)?;
-        self.event("cluster-joined", format!("this node joined cluster {}", engine.identity.cluster_name));
-        self.set(Some(engine));
+        self.role
+            .event("cluster-joined", format!("this node joined cluster {}", admitted.grant.cluster_name));
+        self.role.set_node(engine, admitted.grant.cluster_name.clone());
         Ok(())
     }
 
     /// `csvctl cluster leave`.
     pub(crate) fn leave(&self) -> Result<()> {
-        let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(witness) = self.witness.lock().unwrap_or_else(PoisonError::into_inner).take() {
-            // The cluster takes its vote away when it does not answer.
-            self.runtime.block_on(witness.shutdown());
-            return self.forget_cluster(Some(witness.identity.cluster_id));
+        let _one = self.changing.lock();
+        // The cluster removes its vote when it stops responding.
+        if let Some(cluster) = self.role.stop_witness(&self.runtime) {
+            return self.role.forget_cluster(Some(cluster));
         }
-        let engine = self.engine()?;
+        let engine = self.role.node()?;
         self.runtime.block_on(engine.departure.drain())?;
         engine.history.hand_over();
         self.runtime.block_on(engine.departure.hand_vote_over())?;
@@ -232,14 +134,15 @@ impl Daemon {
         self.runtime.block_on(engine.groups.stop_all(departure::LIMIT));
         engine.volumes.stop_all();
         self.runtime.block_on(engine.departure.evict_self())?;
-        self.end(&engine);
-        self.forget_cluster(Some(engine.identity.cluster_id))
+        self.runtime.block_on(engine.shutdown());
+        self.role.clear_node();
+        self.role.forget_cluster(Some(engine.identity.cluster_id))
     }
 
     /// `csvctl cluster destroy`.
     pub(crate) fn destroy(&self) -> Result<()> {
-        let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        let engine = self.engine()?;
+        let _one = self.changing.lock();
+        let engine = self.role.node()?;
         if engine.db.read().nodes.len() > 1 {
             bail!("the cluster has other nodes: run `csvctl cluster leave` on them first, or evict them");
         }
@@ -248,14 +151,15 @@ impl Daemon {
         // Nobody is left who would take them off, and another cluster could not write the LUNs.
         let back = engine.volumes.return_keys(&[], Reservation::Ends);
         tracing::info!(volumes = back.len(), "the cluster's keys were removed from its LUNs");
-        self.end(&engine);
-        self.forget_cluster(None)
+        self.runtime.block_on(engine.shutdown());
+        self.role.clear_node();
+        self.role.forget_cluster(None)
     }
 
     /// `csvctl cluster rejoin`: the cluster lets this machine in anew, under its name; then what it has is put aside.
     pub(crate) fn rejoin(&self, token: &str, discard: bool) -> Result<()> {
-        let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        let former = self.engine().ok();
+        let _one = self.changing.lock();
+        let former = self.role.node().ok();
         if let Some(engine) = former.as_ref().filter(|engine| !discard && engine.quorum.cut_off().is_none()) {
             bail!(
                 "{} is in cluster {} and its database is intact; run `csvctl cluster leave` to remove it. If \
@@ -270,26 +174,24 @@ impl Daemon {
             self.runtime.block_on(engine.groups.stop_all(OFFLINE_LIMIT));
             engine.volumes.stop_all();
             self.runtime.block_on(engine.shutdown());
-            self.set(None);
+            self.role.clear_node();
         }
         // The new life has another number and another key: nothing of the former one may use them.
         stop_previous_hosts(&self.config.run_dir);
         end_leftovers(&self.config.run_dir);
-        match admitted.keep(&self.config).and_then(|identity| self.start_engine(identity)) {
-            Ok(engine) => self.take_part(engine, "cluster-rejoined", "rejoined"),
-            Err(error) => {
-                self.note_broken(&error);
-                return Err(error);
-            }
-        }
+        let started = admitted.keep(&self.config).and_then(|identity| self.start_engine(identity));
+        let engine = started.inspect_err(|error| self.role.note_broken(error))?;
+        let name = engine.identity.cluster_name.clone();
+        self.role.event("cluster-rejoined", format!("this node rejoined cluster {name}"));
+        self.role.set_node(engine, name);
         Ok(())
     }
 
     /// `csvctl cluster restore`.
     pub(crate) fn restore(&self, path: &Path, others_are_down: bool) -> Result<()> {
-        let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.broken().is_none() {
-            self.not_in_cluster()?;
+        let _one = self.changing.lock();
+        if self.role.broken().is_none() {
+            self.role.not_in_cluster()?;
         }
         let db = backup::read(path)?;
         let engine =
@@ -299,21 +201,18 @@ impl Daemon {
         if self.runtime.block_on(leads).is_err() {
             tracing::warn!("the restored cluster has no leader yet");
         }
-        self.take_part(engine, "cluster-restored", "was restored as the only node of");
+        let name = engine.identity.cluster_name.clone();
+        self.role
+            .event("cluster-restored", format!("this node was restored as the only node of cluster {name}"));
+        self.role.set_node(engine, name);
         Ok(())
-    }
-
-    fn take_part(&self, engine: Arc<Engine>, kind: &str, did: &str) {
-        *self.broken.lock().unwrap_or_else(PoisonError::into_inner) = None;
-        self.event(kind, format!("this node {did} cluster {}", engine.identity.cluster_name));
-        self.set(Some(engine));
     }
 
     /// `csvctl cluster start --force`: this node alone becomes the cluster, whatever the others have. It is noted here and done
     /// when csvd has started anew.
     pub(crate) fn force_start(&self, name: &str) -> Result<()> {
-        let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        let engine = self.engine()?;
+        let _one = self.changing.lock();
+        let engine = self.role.node()?;
         if engine.identity.cluster_name != name {
             bail!("this node is in cluster {}, not in {name}", engine.identity.cluster_name);
         }
@@ -321,45 +220,18 @@ impl Daemon {
             bail!("cluster {name} has quorum according to this node: a forced start is not needed");
         }
         forced_start::note(&self.config.state_dir)?;
-        self.event("start-forced", format!("cluster {name} is being started by force on this node alone"));
+        self.role
+            .event("start-forced", format!("cluster {name} is being started by force on this node alone"));
         forced_start::start_anew();
         Ok(())
     }
 
-    fn end(&self, engine: &Arc<Engine>) {
-        self.runtime.block_on(engine.shutdown());
-        self.set(None);
-    }
-
-    /// `others_have`: the cluster, when it goes on without this machine. Then nothing of its database is kept here.
-    fn forget_cluster(&self, others_have: Option<Uuid>) -> Result<()> {
-        let aside = identity::set_aside(&self.config.state_dir, unix_ms())?;
-        let aside = aside
-            .filter(|_| others_have.is_none())
-            .map_or_else(String::new, |aside| format!("; the old database is {}", aside.display()));
-        self.event("cluster-left", format!("this node is no longer in a cluster{aside}"));
-        csv_net::remove_secrets(&self.config.secrets_dir);
-        others_have.map_or(Ok(()), |cluster| identity::wipe(&self.config.state_dir, cluster))
-    }
-
-    /// The first half of a clean stop: groups move to other nodes, and those that are left go offline. At a shutdown
-    /// it comes before libvirt ends, and the second half after that.
-    ///
-    /// # Errors
-    /// This node is in no cluster.
-    pub(crate) fn stop_groups(&self) -> Result<()> {
-        self.runtime.block_on(self.engine()?.departure.end_groups());
-        Ok(())
-    }
-
-    /// A clean stop: after [`Daemon::stop_groups`] csvfs ends, and the others are told.
+    /// A clean stop: after the groups csvfs ends, and the others are told.
     pub(crate) fn stop(&self) {
-        if let Some(witness) = self.witness.lock().unwrap_or_else(PoisonError::into_inner).take() {
-            self.runtime.block_on(witness.shutdown());
-        }
+        self.role.stop_witness(&self.runtime);
         // A second request waits for the first one.
-        let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(engine) = self.engine().ok().filter(|engine| !engine.is_stopping()) else { return };
+        let _one = self.changing.lock();
+        let Some(engine) = self.role.node().ok().filter(|engine| !engine.is_stopping()) else { return };
         self.runtime.block_on(engine.departure.end_groups());
         engine.control.incarnation.make_last();
         crate::api::LEDGER.helpers.end();
@@ -377,13 +249,11 @@ impl Daemon {
 
     /// Stops this node if the database says so, and returns whether it has.
     pub(crate) fn stop_if_ordered(&self) -> bool {
-        if !self
-            .engine()
-            .is_ok_and(|engine| engine.quorum.cut_off().is_none() && engine.departure.is_ordered())
-        {
+        let Ok(engine) = self.role.node() else { return false };
+        if engine.quorum.cut_off().is_some() || !engine.departure.is_ordered() {
             return false;
         }
-        let _in_a_cluster = self.stop_groups();
+        self.runtime.block_on(engine.departure.end_groups());
         if let Err(error) = csv_node_tools::open_files::wait(&self.config, OTHER_PROGRAMS_S, true) {
             tracing::warn!("cannot tell whether other programs use the volumes: {error:#}");
         }

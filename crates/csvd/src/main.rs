@@ -12,32 +12,37 @@ mod console_address;
 mod daemon;
 mod engine;
 mod groups;
+mod host_role;
 mod membership;
 mod network;
 mod node;
 mod node_requests;
 mod requests;
 mod san;
-mod server;
 mod supervisor;
 mod volumes;
 mod watchdog;
 mod witness;
 
+use admin::socket::Server;
+use admin::{Current, Dispatch};
 use anyhow::Context;
 use clap::Parser;
 use csv_types::config::{LocalConfig, NodeFile};
 use daemon::Daemon;
+use membership::self_fencing::in_control;
 use nix::sys::signal::SigSet;
+use node::LocalNode;
 use node::events::Events;
+use node::forwarder::EventForwarder;
 use rustix::fs::{FlockOperation, flock};
-use server::Server;
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
+use volumes::Volumes;
 use watchdog::Watchdog;
 
 /// How often csvfs's events are fetched when nobody asks.
@@ -78,13 +83,20 @@ fn run(args: &Args) -> anyhow::Result<()> {
     let events = Events::open(&config.state_dir);
     events.add("", "csvd-started", format!("csvd started on {}", config.node));
     let api_sockets = csv_api_server::Sockets::bind(&config.run_dir);
-    let listener = server::listen(&config.run_dir.join("csvd.sock"))?;
-    let daemon = Daemon::start(config, events, args.witness)?;
-    let watchdog = Watchdog::start(&daemon)?;
-    let collector = Arc::clone(&daemon);
-    std::thread::spawn(move || collect(&collector));
-    let ((running, end), keeper) = (sync_channel(0), Arc::clone(&daemon));
-    let address = std::thread::spawn(move || console_address::keep(&keeper, &end));
+    let listener = admin::socket::listen(&config.run_dir.join("csvd.sock"))?;
+    let daemon = Daemon::start(config.clone(), events.clone(), args.witness)?;
+    let role = &daemon.role;
+    let check = role.part(|engine| in_control(engine, &engine.volumes, &engine.groups));
+    let watchdog = Watchdog::start(
+        config.watchdog.as_deref(),
+        events.clone(),
+        Box::new(move || check().unwrap_or(Ok(()))),
+    )?;
+    let collected =
+        role.part(|engine| (engine.node.clone(), engine.volumes.clone(), engine.forwarder.clone()));
+    std::thread::spawn(move || collect(&collected));
+    let ((running, end), node) = (sync_channel(0), role.part(|engine| engine.node.clone()));
+    let address = std::thread::spawn(move || console_address::keep(&node, &end));
     let (stopped, stop) = sync_channel(1);
     let (ordered, obeyed) = (Arc::clone(&daemon), stopped.clone());
     std::thread::spawn(move || {
@@ -93,8 +105,21 @@ fn run(args: &Args) -> anyhow::Result<()> {
         }
         obeyed.try_send(())
     });
-    let server = Arc::new(Server::new(Arc::clone(&daemon)));
-    api::start(&daemon, &server, &args.config, api_sockets);
+    let (asked, stopping) = (daemon.clone(), daemon.clone());
+    let dispatch: Dispatch = Arc::new(move |request| requests::answer(&asked, request));
+    let volumes = role.part(|engine| engine.volume_requests.clone());
+    let server =
+        Arc::new(Server::new(events.clone(), volumes, dispatch.clone(), Arc::new(move || stopping.stop())));
+    let node = api::Node {
+        config: config.clone(),
+        config_path: args.config.clone(),
+        events: events.clone(),
+        view: role.part(|engine| engine.view.clone()),
+        dispatch,
+        server: server.clone(),
+        snapshot: Default::default(),
+    };
+    api::start(node, api_sockets);
     let serving = Arc::clone(&server);
     std::thread::spawn(move || serving.serve(&listener, &stopped));
     stop.recv().context("the admin server stopped")?;
@@ -102,21 +127,19 @@ fn run(args: &Args) -> anyhow::Result<()> {
     drop(running);
     let _expires_anyway = address.join();
     watchdog.put_out();
-    let _ = fs::remove_file(daemon.config.run_dir.join("csvd.sock"));
-    daemon.event("csvd-ended", "csvd stopped".into());
-    daemon.events.flush();
+    let _ = fs::remove_file(config.run_dir.join("csvd.sock"));
+    events.add("", "csvd-ended", "csvd stopped".into());
+    events.flush();
     Ok(())
 }
 
-/// Fetches csvfs's events, and gives those of common interest to the cluster.
-fn collect(daemon: &Daemon) {
+/// Fetches csvfs's events, and forwards those of general interest to the cluster.
+fn collect(current: &Current<(LocalNode, Arc<Volumes>, Arc<EventForwarder>)>) {
     loop {
         std::thread::sleep(COLLECT_EVERY);
-        let Ok(engine) = daemon.engine() else { continue };
-        for local in engine.volumes.all() {
-            local.csvfs.collect_news(&daemon.events);
-        }
-        daemon.block_on(engine.forwarder.forward());
+        let Ok((node, volumes, forwarder)) = current() else { continue };
+        volumes.all().iter().for_each(|local| local.csvfs.collect_news(&node.events));
+        node.runtime.block_on(forwarder.forward());
     }
 }
 

@@ -13,22 +13,24 @@ use std::time::Duration;
 /// Answers a request about the cluster.
 pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> {
     use ClusterRequest as Is;
-    let engine = || daemon.engine();
+    let (engine, runtime) = (|| daemon.role.node(), &daemon.runtime);
     match request {
         Is::Create(ask) => reply(ask, |ask| {
             let settings = ask
                 .settings
                 .iter()
-                .map(|(key, value)| canonical::setting(key, value, daemon.config.cluster_port));
+                .map(|(key, value)| canonical::setting(key, value, daemon.role.config.cluster_port));
             daemon.create(&ask.name, ask.id, settings.collect::<Result<_>>()?)
         }),
         Is::Join(ask) => reply(ask, |ask| daemon.join(&ask.token)),
         Is::Leave(ask) => reply(ask, |_| daemon.leave()),
-        Is::StopGroups(ask) => reply(ask, |_| daemon.stop_groups()),
+        Is::StopGroups(ask) => {
+            reply(ask, |_| engine().map(|engine| runtime.block_on(engine.departure.end_groups())))
+        }
         Is::Destroy(ask) => reply(ask, |_| daemon.destroy()),
         Is::Rejoin(ask) => reply(ask, |ask| daemon.rejoin(&ask.token, ask.discard)),
         Is::Token(ask) => reply(ask, |ask| {
-            daemon.block_on(engine()?.admission.make_token(Duration::from_secs(ask.valid_s), ask.uses))
+            runtime.block_on(engine()?.admission.make_token(Duration::from_secs(ask.valid_s), ask.uses))
         }),
         Is::Status(ask) => {
             reply(ask, |_| engine().map(|engine| engine.view.status(engine.view.witness_at())))
@@ -41,35 +43,35 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
             properties::describe(&db, ask.kind.as_deref())
         }),
         Is::CatchUp(ask) => {
-            reply(ask, |_| daemon.block_on(engine()?.consensus.see_all(LIMIT)).map_err(anyhow::Error::msg))
+            reply(ask, |_| runtime.block_on(engine()?.consensus.see_all(LIMIT)).map_err(anyhow::Error::msg))
         }
         Is::CatchUpBriefly(ask) => {
-            reply(ask, |_| daemon.block_on(engine()?.view.see_all_briefly()).map_err(anyhow::Error::msg))
+            reply(ask, |_| runtime.block_on(engine()?.view.see_all_briefly()).map_err(anyhow::Error::msg))
         }
         Is::TaskProgress(ask) => reply(ask, |ask| {
-            daemon.block_on(engine()?.view.task_progress(ask.node)).map_err(anyhow::Error::msg)
+            runtime.block_on(engine()?.view.task_progress(ask.node)).map_err(anyhow::Error::msg)
         }),
-        Is::History(ask) => reply(ask, |ask| daemon.block_on(engine()?.view.history(ask))),
+        Is::History(ask) => reply(ask, |ask| runtime.block_on(engine()?.view.history(ask))),
         Is::Networks(ask) => reply(ask, |_| Ok(engine()?.routes.status())),
         Is::BalanceDryRun(ask) => reply(ask, |_| Ok(engine()?.view.balance_dry_run())),
         Is::Control(ask) => reply(ask, |ask| {
-            daemon.block_on(engine()?.group_service.control_resource(&ask.resource, ask.verb, ask.arguments))
+            runtime.block_on(engine()?.group_service.control_resource(&ask.resource, ask.verb, ask.arguments))
         }),
         Is::MoveProgress(ask) => {
-            reply(ask, |ask| daemon.block_on(engine()?.group_service.move_progress(&ask.group)))
+            reply(ask, |ask| runtime.block_on(engine()?.group_service.move_progress(&ask.group)))
         }
         Is::GiveUpMove(ask) => {
-            reply(ask, |ask| daemon.block_on(engine()?.group_service.cancel_move(ask.group)))
+            reply(ask, |ask| runtime.block_on(engine()?.group_service.cancel_move(ask.group)))
         }
         Is::Line(ask) => {
-            reply(ask, |ask| daemon.block_on(engine()?.group_service.use_line(ask.node, ask.step)))
+            reply(ask, |ask| runtime.block_on(engine()?.group_service.use_line(ask.node, ask.step)))
         }
         Is::MakeDiskWitness(ask) => reply(ask, |ask| {
-            daemon.block_on(engine()?.witness_setup.make_disk_witness(ask.device, ask.name, ask.force))
+            runtime.block_on(engine()?.witness_setup.make_disk_witness(ask.device, ask.name, ask.force))
         }),
         Is::SetWitnessNode(ask) => reply(ask, |ask| {
             let (engine, valid) = (engine()?, Duration::from_secs(ask.valid_s));
-            daemon.block_on(engine.admission.name_witness_node(
+            runtime.block_on(engine.admission.name_witness_node(
                 &engine.witness_setup,
                 ask.name,
                 ask.addr,
@@ -81,7 +83,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
             reply(ask, |ask| engine()?.commands.add_volume(&ask.name, &ask.preferred, ask.lun))
         }
         Is::RemoveVolume(ask) => {
-            reply(ask, |ask| daemon.block_on(engine()?.removal.remove_volume(&ask.name)))
+            reply(ask, |ask| runtime.block_on(engine()?.removal.remove_volume(&ask.name)))
         }
         Is::Backup(ask) => reply(ask, |_| backup::text(&engine()?.db.read())),
         Is::RecordRepair(ask) => reply(ask, |ask| engine()?.commands.record_repair(ask.key, ask.value)),
@@ -89,14 +91,14 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::OpenFiles(ask) => {
             let engine = engine()?;
             reply(ask, |ask| {
-                Ok(daemon.block_on(open_files::gather(&engine, &engine.peers, ask.volume, ask.limit)))
+                Ok(runtime.block_on(open_files::gather(&engine, &engine.peers, ask.volume, ask.limit)))
             })
         }
-        Is::Check(ask) => reply(ask, |_| Ok(daemon.block_on(engine()?.validator.check_cluster()))),
+        Is::Check(ask) => reply(ask, |_| Ok(runtime.block_on(engine()?.validator.check_cluster()))),
         Is::FenceTest(ask) => {
-            reply(ask, |ask| daemon.block_on(engine()?.validator.fence_test_on(ask.node, ask.step)))
+            reply(ask, |ask| runtime.block_on(engine()?.validator.fence_test_on(ask.node, ask.step)))
         }
-        Is::Reconnect(ask) => reply(ask, |ask| Ok(daemon.block_on(engine()?.book.reconnect(ask.addrs)))),
+        Is::Reconnect(ask) => reply(ask, |ask| Ok(runtime.block_on(engine()?.book.reconnect(ask.addrs)))),
     }
 }
 

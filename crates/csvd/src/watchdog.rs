@@ -5,17 +5,16 @@
 //! still, stays away, or cannot stop I/O that must stop (a kernel that hangs in a path, for example). With storage that has
 //! reservations neither is needed for the data: a node that is given up is fenced. They bound how long a useless node stays one.
 //!
-//! What is fed is decided by [`csvd has control`](crate::engine::Engine::in_control). A kernel watchdog goes on when csvd is
+//! What is fed is decided by [`csvd has control`](crate::membership::self_fencing::in_control). A kernel watchdog goes on when csvd is
 //! killed; it is put out only by a stop in good order (the "magic close" of
 //! <https://docs.kernel.org/watchdog/watchdog-api.html>).
 
-use crate::daemon::Daemon;
+use crate::node::events::Events;
 use anyhow::{Context, Result};
 use sd_notify::NotifyState;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -24,6 +23,9 @@ use std::time::Duration;
 const EVERY_MAX: Duration = Duration::from_secs(5);
 /// What a kernel watchdog without a word about it is taken for.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+
+/// Fails, with the reason, when csvd has lost control.
+pub(crate) type Check = Box<dyn Fn() -> Result<(), String> + Send>;
 
 /// Both watchdogs, and the thread that feeds them.
 #[derive(Debug)]
@@ -37,8 +39,8 @@ impl Watchdog {
     ///
     /// # Errors
     /// When the device cannot be opened: who asked for a watchdog must not be without.
-    pub(crate) fn start(daemon: &Arc<Daemon>) -> Result<Watchdog> {
-        let device = daemon.config.watchdog.as_deref().map(Device::open).transpose()?;
+    pub(crate) fn start(device: Option<&Path>, events: Events, in_control: Check) -> Result<Watchdog> {
+        let device = device.map(Device::open).transpose()?;
         if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
             tracing::warn!(%error, "cannot notify systemd that csvd is ready");
         }
@@ -46,10 +48,9 @@ impl Watchdog {
         let every =
             timeouts.into_iter().flatten().min().map_or(EVERY_MAX, |least| (least / 3).min(EVERY_MAX));
         let (stop, stopped) = channel();
-        let daemon = Arc::clone(daemon);
         let thread = std::thread::Builder::new()
             .name("watchdog".into())
-            .spawn(move || feed(&daemon, device, every, &stopped))
+            .spawn(move || feed(&events, &in_control, device, every, &stopped))
             .context("cannot start the watchdog's thread")?;
         Ok(Watchdog { stop, thread })
     }
@@ -62,7 +63,13 @@ impl Watchdog {
     }
 }
 
-fn feed(daemon: &Daemon, mut device: Option<Device>, every: Duration, stopped: &Receiver<()>) {
+fn feed(
+    events: &Events,
+    in_control: &Check,
+    mut device: Option<Device>,
+    every: Duration,
+    stopped: &Receiver<()>,
+) {
     let mut told = String::new();
     loop {
         match stopped.recv_timeout(every) {
@@ -76,7 +83,7 @@ fn feed(daemon: &Daemon, mut device: Option<Device>, every: Duration, stopped: &
             }
             Err(RecvTimeoutError::Disconnected) => return,
         }
-        match daemon.in_control() {
+        match in_control() {
             Ok(()) => {
                 told.clear();
                 let _ = sd_notify::notify(&[NotifyState::Watchdog]);
@@ -85,7 +92,7 @@ fn feed(daemon: &Daemon, mut device: Option<Device>, every: Duration, stopped: &
                 }
             }
             Err(why) if why != told => {
-                daemon.event("watchdog-hungry", format!("the watchdog is no longer being fed: {why}"));
+                events.add("", "watchdog-hungry", format!("the watchdog is no longer being fed: {why}"));
                 told = why;
             }
             Err(_) => {}

@@ -18,6 +18,7 @@ pub(crate) mod handler;
 use crate::admin::commands::Commands;
 use crate::admin::validation::Validator;
 use crate::admin::view::ClusterView;
+use crate::admin::volume_requests::VolumeRequests;
 use crate::consensus::Consensus;
 use crate::consensus::transport::Net;
 use crate::groups::availability::Sources;
@@ -71,6 +72,7 @@ use std::time::Duration;
 /// See the module.
 pub(crate) struct Engine {
     pub(crate) node: LocalNode,
+    pub(crate) volume_requests: Arc<VolumeRequests>,
     pub(crate) view: Arc<ClusterView>,
     pub(crate) commands: Commands,
     pub(crate) validator: Validator,
@@ -178,6 +180,13 @@ impl Engine {
             witness: disk_witness.clone(),
         });
         let engine = Arc::new(Engine {
+            volume_requests: Arc::new(VolumeRequests {
+                node: node.clone(),
+                proposer: proposer.clone(),
+                view: view.clone(),
+                volumes: volumes.clone(),
+                host_name,
+            }),
             view: view.clone(),
             commands: Commands {
                 node: node.clone(),

@@ -7,7 +7,7 @@
 //! For the other nodes the middle step is a planned move, from this node to this node: nobody is fenced, and what they hold is reclaimed.
 //! Whatever fails before the old csvfs ends leaves that as it was.
 
-use super::{STATE_LIMIT, Server};
+use super::volume_requests::{STATE_LIMIT, VolumeRequests};
 use crate::volumes::LocalVolume;
 use anyhow::{Context, ensure};
 use csv_cluster::db::{Command, Volume, VolumeState};
@@ -30,13 +30,13 @@ fn wait(trouble: &str, is_over: impl Fn() -> bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Server {
+impl VolumeRequests {
     /// Returns when the new csvfs answers.
     pub(super) fn renew(&self, name: &str, request: &Request) -> anyhow::Result<Answer> {
         let local = self.find(name)?;
-        let node = &self.daemon.config.node;
+        let node = &self.host_name;
         ensure!(
-            self.daemon.engine()?.is_up(),
+            self.node.is_up(),
             "{node} is not up in the cluster, so a new csvfs cannot start there: see csvctl node list"
         );
         local.csvfs.start_successor().with_context(|| {
@@ -59,15 +59,15 @@ impl Server {
     }
 
     fn end_present(&self, local: &LocalVolume, request: &Request) -> anyhow::Result<()> {
-        let (name, node) = (&local.name, &self.daemon.config.node);
+        let (name, node) = (&local.name, &self.host_name);
         wait(&format!("csvd on {node} could not start a new csvfs of {name}"), || local.agent.is_settled())?;
         let status = || local.csvfs.role_status();
         let owns = |status: &RoleStatus| matches!(status.role, RoleKind::Owner { .. });
         // One that cannot hand it over says so itself.
         if status().is_some_and(|status| owns(&status) && status.outlives)
-            && let Some(release) = self.release(name)?
+            && let Some(release) = self.release(name)
         {
-            self.daemon.block_on(self.daemon.engine()?.consensus.order(release, STATE_LIMIT))?;
+            self.node.runtime.block_on(self.view.consensus.order(release, STATE_LIMIT))?;
             // While there is a successor csvd gives the present one no volume.
             wait(&format!("csvfs of {name} on {node} has not handed the volume over"), || {
                 status().is_some_and(|status| !owns(&status))
@@ -77,17 +77,16 @@ impl Server {
     }
 
     /// The order by which the volume goes from this node to this node.
-    fn release(&self, name: &str) -> anyhow::Result<Option<Command>> {
-        let engine = self.daemon.engine()?;
-        let db = engine.db.read();
+    fn release(&self, name: &str) -> Option<Command> {
+        let db = self.node.db.read();
         let is_here =
-            |volume: &&Volume| volume.owner == Some(engine.me()) && volume.state == VolumeState::Online;
+            |volume: &&Volume| volume.owner == Some(self.node.me()) && volume.state == VolumeState::Online;
         let volume = db.volumes.get(name).filter(is_here);
-        Ok(volume.map(|volume| Command::VolumeRelease {
+        volume.map(|volume| Command::VolumeRelease {
             name: name.to_owned(),
             epoch: volume.epoch,
             to: volume.owner,
             reason: "another csvfs takes over".into(),
-        }))
+        })
     }
 }
