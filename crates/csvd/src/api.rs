@@ -6,6 +6,7 @@ use crate::admin::view::ClusterView;
 use crate::admin::{Current, Dispatch};
 use crate::node::events::Events;
 use crate::node::proposer::Failed;
+use crate::parts::LEDGER;
 use csv_api_client::model::{ClusterStatus, Problem, ProblemKind};
 use csv_api_server::{Backend, Result};
 use csv_cluster::db::ClusterDb;
@@ -16,10 +17,7 @@ use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
 use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Weak};
-
-/// The operations of this process. The engine shows their progress to other nodes.
-pub(crate) static LEDGER: LazyLock<Ledger> = LazyLock::new(Ledger::default);
+use std::sync::{Arc, Weak};
 
 /// Volumes and guests do without the API, so csvd goes on when it cannot be served.
 pub(crate) fn start(node: Node, sockets: anyhow::Result<csv_api_server::Sockets>) {

@@ -1,14 +1,15 @@
 //! Changes of this host's membership: each starts or stops the node's parts in the right order.
 
 use crate::consensus::forced_start;
-use crate::engine::Engine;
 use crate::groups::processes::stop_previous_hosts;
 use crate::host_role::HostRole;
+use crate::membership::history::HistoryCopier;
 use crate::membership::{backup, departure, join};
 use crate::network::trust::WITNESS_NODE;
 use crate::node::clock::unix_ms;
 use crate::node::events::Events;
 use crate::node::identity::{self, Identity};
+use crate::parts::{LEDGER, Parts};
 use crate::supervisor::process::end_leftovers;
 use crate::volumes::keys::Reservation;
 use crate::witness::node;
@@ -31,7 +32,7 @@ const LEAD_LIMIT: Duration = Duration::from_secs(20);
 const OTHER_PROGRAMS_S: u64 = 30;
 
 pub(crate) struct Daemon {
-    pub(crate) role: Arc<HostRole<Engine>>,
+    pub(crate) role: Arc<HostRole<Parts>>,
     pub(crate) runtime: Runtime,
     config: LocalConfig,
     /// One change of membership at a time.
@@ -61,7 +62,7 @@ impl Daemon {
             }
             Some(identity) => {
                 let name = identity.cluster_name.clone();
-                daemon.start_engine(identity).map(|engine| role.set_node(engine, name))
+                daemon.start_parts(identity).map(|parts| role.set_node(parts, name))
             }
         });
         if let Err(error) = started {
@@ -70,8 +71,8 @@ impl Daemon {
         Ok(daemon)
     }
 
-    fn start_engine(&self, identity: Identity) -> Result<Arc<Engine>> {
-        self.runtime.block_on(Engine::start(self.config.clone(), identity, self.role.events.clone()))
+    fn start_parts(&self, identity: Identity) -> Result<Arc<Parts>> {
+        self.runtime.block_on(Parts::start(self.config.clone(), identity, self.role.events.clone()))
     }
 
     /// `csvctl cluster create`.
@@ -82,11 +83,13 @@ impl Daemon {
             bail!("this csvd is running as a witness; start it without --witness");
         }
         let (identity, init) = join::prepare(&self.config, name, id, settings)?;
-        let engine = self.start_engine(identity.clone())?;
-        if let Err(error) =
-            self.runtime.block_on(join::initialize(&engine.consensus, self.config.cluster_port, init))?
-        {
-            self.runtime.block_on(engine.shutdown());
+        let parts = self.start_parts(identity.clone())?;
+        if let Err(error) = self.runtime.block_on(join::initialize(
+            &parts.liveness.consensus,
+            self.config.cluster_port,
+            init,
+        ))? {
+            self.runtime.block_on(parts.shutdown());
             identity::set_aside(&self.config.state_dir, unix_ms())?;
             return Err(error.into());
         }
@@ -95,7 +98,7 @@ impl Daemon {
             "cluster-created",
             format!("cluster {name} was created with this node as its first member"),
         );
-        self.role.set_node(engine, name.to_owned());
+        self.role.set_node(parts, name.to_owned());
         Ok(())
     }
 
@@ -112,10 +115,10 @@ impl Daemon {
             return Ok(());
         }
         let admitted = self.runtime.block_on(join::ask_to_join(&self.config, token, false))?;
-        let engine = self.start_engine(admitted.keep(&self.config)?)?;
+        let parts = self.start_parts(admitted.keep(&self.config)?)?;
         self.role
             .event("cluster-joined", format!("this node joined cluster {}", admitted.grant.cluster_name));
-        self.role.set_node(engine, admitted.grant.cluster_name.clone());
+        self.role.set_node(parts, admitted.grant.cluster_name.clone());
         Ok(())
     }
 
@@ -126,32 +129,32 @@ impl Daemon {
         if let Some(cluster) = self.role.stop_witness(&self.runtime) {
             return self.role.forget_cluster(Some(cluster));
         }
-        let engine = self.role.node()?;
-        self.runtime.block_on(engine.departure.drain())?;
-        engine.history.hand_over();
-        self.runtime.block_on(engine.departure.hand_vote_over())?;
-        engine.control.incarnation.make_last();
-        self.runtime.block_on(engine.groups.stop_all(departure::LIMIT));
-        engine.volumes.stop_all();
-        self.runtime.block_on(engine.departure.evict_self())?;
-        self.runtime.block_on(engine.shutdown());
+        let parts = self.role.node()?;
+        self.runtime.block_on(parts.departure.drain())?;
+        HistoryCopier::new(&parts.liveness, &LEDGER).hand_over();
+        self.runtime.block_on(parts.departure.hand_vote_over())?;
+        parts.control.incarnation.make_last();
+        self.runtime.block_on(parts.groups.stop_all(departure::LIMIT));
+        parts.volumes.stop_all();
+        self.runtime.block_on(parts.departure.evict_self())?;
+        self.runtime.block_on(parts.shutdown());
         self.role.clear_node();
-        self.role.forget_cluster(Some(engine.identity.cluster_id))
+        self.role.forget_cluster(Some(parts.node.identity.cluster_id))
     }
 
     /// `csvctl cluster destroy`.
     pub(crate) fn destroy(&self) -> Result<()> {
         let _one = self.changing.lock();
-        let engine = self.role.node()?;
-        if engine.db.read().nodes.len() > 1 {
+        let parts = self.role.node()?;
+        if parts.node.db.read().nodes.len() > 1 {
             bail!("the cluster has other nodes: run `csvctl cluster leave` on them first, or evict them");
         }
-        self.runtime.block_on(engine.groups.stop_all(OFFLINE_LIMIT));
-        engine.volumes.stop_all();
+        self.runtime.block_on(parts.groups.stop_all(OFFLINE_LIMIT));
+        parts.volumes.stop_all();
         // Nobody is left who would take them off, and another cluster could not write the LUNs.
-        let back = engine.volumes.return_keys(&[], Reservation::Ends);
+        let back = parts.volumes.return_keys(&[], Reservation::Ends);
         tracing::info!(volumes = back.len(), "the cluster's keys were removed from its LUNs");
-        self.runtime.block_on(engine.shutdown());
+        self.runtime.block_on(parts.shutdown());
         self.role.clear_node();
         self.role.forget_cluster(None)
     }
@@ -160,30 +163,31 @@ impl Daemon {
     pub(crate) fn rejoin(&self, token: &str, discard: bool) -> Result<()> {
         let _one = self.changing.lock();
         let former = self.role.node().ok();
-        if let Some(engine) = former.as_ref().filter(|engine| !discard && engine.quorum.cut_off().is_none()) {
+        if let Some(parts) = former.as_ref().filter(|parts| !discard && parts.node.quorum.cut_off().is_none())
+        {
             bail!(
                 "{} is in cluster {} and its database is intact; run `csvctl cluster leave` to remove it. If \
                  that cluster was restored or force-started elsewhere and this node is running separately, use \
                  `--discard` to discard its database",
                 self.config.node,
-                engine.identity.cluster_name
+                parts.node.identity.cluster_name
             );
         }
         let admitted = self.runtime.block_on(join::ask_to_join(&self.config, token, true))?;
-        if let Some(engine) = former {
-            self.runtime.block_on(engine.groups.stop_all(OFFLINE_LIMIT));
-            engine.volumes.stop_all();
-            self.runtime.block_on(engine.shutdown());
+        if let Some(parts) = former {
+            self.runtime.block_on(parts.groups.stop_all(OFFLINE_LIMIT));
+            parts.volumes.stop_all();
+            self.runtime.block_on(parts.shutdown());
             self.role.clear_node();
         }
         // The new life has another number and another key: nothing of the former one may use them.
         stop_previous_hosts(&self.config.run_dir);
         end_leftovers(&self.config.run_dir);
-        let started = admitted.keep(&self.config).and_then(|identity| self.start_engine(identity));
-        let engine = started.inspect_err(|error| self.role.note_broken(error))?;
-        let name = engine.identity.cluster_name.clone();
+        let started = admitted.keep(&self.config).and_then(|identity| self.start_parts(identity));
+        let parts = started.inspect_err(|error| self.role.note_broken(error))?;
+        let name = parts.node.identity.cluster_name.clone();
         self.role.event("cluster-rejoined", format!("this node rejoined cluster {name}"));
-        self.role.set_node(engine, name);
+        self.role.set_node(parts, name);
         Ok(())
     }
 
@@ -194,17 +198,20 @@ impl Daemon {
             self.role.not_in_cluster()?;
         }
         let db = backup::read(path)?;
-        let engine =
-            self.start_engine(self.runtime.block_on(backup::restore(&self.config, db, others_are_down))?)?;
-        let leads =
-            engine.consensus.raft().wait_for(LEAD_LIMIT, |metrics| metrics.role == csv_raft::Role::Leader);
+        let parts =
+            self.start_parts(self.runtime.block_on(backup::restore(&self.config, db, others_are_down))?)?;
+        let leads = parts
+            .liveness
+            .consensus
+            .raft()
+            .wait_for(LEAD_LIMIT, |metrics| metrics.role == csv_raft::Role::Leader);
         if self.runtime.block_on(leads).is_err() {
             tracing::warn!("the restored cluster has no leader yet");
         }
-        let name = engine.identity.cluster_name.clone();
+        let name = parts.node.identity.cluster_name.clone();
         self.role
             .event("cluster-restored", format!("this node was restored as the only node of cluster {name}"));
-        self.role.set_node(engine, name);
+        self.role.set_node(parts, name);
         Ok(())
     }
 
@@ -212,11 +219,11 @@ impl Daemon {
     /// when csvd has started anew.
     pub(crate) fn force_start(&self, name: &str) -> Result<()> {
         let _one = self.changing.lock();
-        let engine = self.role.node()?;
-        if engine.identity.cluster_name != name {
-            bail!("this node is in cluster {}, not in {name}", engine.identity.cluster_name);
+        let parts = self.role.node()?;
+        if parts.node.identity.cluster_name != name {
+            bail!("this node is in cluster {}, not in {name}", parts.node.identity.cluster_name);
         }
-        if engine.quorum.cut_off().is_none() || engine.in_contact() {
+        if parts.node.quorum.cut_off().is_none() || parts.node.in_contact() {
             bail!("cluster {name} has quorum according to this node: a forced start is not needed");
         }
         forced_start::note(&self.config.state_dir)?;
@@ -231,29 +238,29 @@ impl Daemon {
         self.role.stop_witness(&self.runtime);
         // A second request waits for the first one.
         let _one = self.changing.lock();
-        let Some(engine) = self.role.node().ok().filter(|engine| !engine.is_stopping()) else { return };
-        self.runtime.block_on(engine.departure.end_groups());
-        engine.control.incarnation.make_last();
-        crate::api::LEDGER.helpers.end();
-        self.runtime.block_on(engine.departure.release_roles());
-        let to_fence = engine.volumes.stop_for_exit();
-        if engine.groups.is_quiet()
-            && let Err(error) = engine.control.incarnation.retire()
+        let Some(parts) = self.role.node().ok().filter(|parts| !parts.node.is_stopping()) else { return };
+        self.runtime.block_on(parts.departure.end_groups());
+        parts.control.incarnation.make_last();
+        LEDGER.helpers.end();
+        self.runtime.block_on(parts.departure.release_roles());
+        let to_fence = parts.volumes.stop_for_exit();
+        if parts.groups.is_quiet()
+            && let Err(error) = parts.control.incarnation.retire()
         {
             tracing::warn!("{error:#}");
         }
-        let return_keys = || engine.volumes.return_keys(&to_fence, Reservation::Stays);
-        self.runtime.block_on(engine.departure.say_goodbye(return_keys));
-        self.runtime.block_on(engine.shutdown());
+        let return_keys = || parts.volumes.return_keys(&to_fence, Reservation::Stays);
+        self.runtime.block_on(parts.departure.say_goodbye(return_keys));
+        self.runtime.block_on(parts.shutdown());
     }
 
     /// Stops this node if the database says so, and returns whether it has.
     pub(crate) fn stop_if_ordered(&self) -> bool {
-        let Ok(engine) = self.role.node() else { return false };
-        if engine.quorum.cut_off().is_some() || !engine.departure.is_ordered() {
+        let Ok(parts) = self.role.node() else { return false };
+        if parts.node.quorum.cut_off().is_some() || !parts.departure.is_ordered() {
             return false;
         }
-        self.runtime.block_on(engine.departure.end_groups());
+        self.runtime.block_on(parts.departure.end_groups());
         if let Err(error) = csv_node_tools::open_files::wait(&self.config, OTHER_PROGRAMS_S, true) {
             tracing::warn!("cannot tell whether other programs use the volumes: {error:#}");
         }

@@ -10,13 +10,13 @@ mod api;
 mod consensus;
 mod console_address;
 mod daemon;
-mod engine;
 mod groups;
 mod host_role;
 mod membership;
 mod network;
 mod node;
 mod node_requests;
+mod parts;
 mod requests;
 mod san;
 mod supervisor;
@@ -86,16 +86,15 @@ fn run(args: &Args) -> anyhow::Result<()> {
     let listener = admin::socket::listen(&config.run_dir.join("csvd.sock"))?;
     let daemon = Daemon::start(config.clone(), events.clone(), args.witness)?;
     let role = &daemon.role;
-    let check = role.part(|engine| in_control(engine, &engine.volumes, &engine.groups));
+    let check = role.part(|parts| in_control(&parts.node, &parts.volumes, &parts.groups));
     let watchdog = Watchdog::start(
         config.watchdog.as_deref(),
         events.clone(),
         Box::new(move || check().unwrap_or(Ok(()))),
     )?;
-    let collected =
-        role.part(|engine| (engine.node.clone(), engine.volumes.clone(), engine.forwarder.clone()));
+    let collected = role.part(|parts| (parts.node.clone(), parts.volumes.clone(), parts.forwarder.clone()));
     std::thread::spawn(move || collect(&collected));
-    let ((running, end), node) = (sync_channel(0), role.part(|engine| engine.node.clone()));
+    let ((running, end), node) = (sync_channel(0), role.part(|parts| parts.node.clone()));
     let address = std::thread::spawn(move || console_address::keep(&node, &end));
     let (stopped, stop) = sync_channel(1);
     let (ordered, obeyed) = (Arc::clone(&daemon), stopped.clone());
@@ -107,14 +106,14 @@ fn run(args: &Args) -> anyhow::Result<()> {
     });
     let (asked, stopping) = (daemon.clone(), daemon.clone());
     let dispatch: Dispatch = Arc::new(move |request| requests::answer(&asked, request));
-    let volumes = role.part(|engine| engine.volume_requests.clone());
+    let volumes = role.part(|parts| parts.volume_requests.clone());
     let server =
         Arc::new(Server::new(events.clone(), volumes, dispatch.clone(), Arc::new(move || stopping.stop())));
     let node = api::Node {
         config: config.clone(),
         config_path: args.config.clone(),
         events: events.clone(),
-        view: role.part(|engine| engine.view.clone()),
+        view: role.part(|parts| parts.view.clone()),
         dispatch,
         server: server.clone(),
         snapshot: Default::default(),

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// Answers a request about the cluster.
 pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> {
     use ClusterRequest as Is;
-    let (engine, runtime) = (|| daemon.role.node(), &daemon.runtime);
+    let (parts, runtime) = (|| daemon.role.node(), &daemon.runtime);
     match request {
         Is::Create(ask) => reply(ask, |ask| {
             let settings = ask
@@ -25,54 +25,52 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::Join(ask) => reply(ask, |ask| daemon.join(&ask.token)),
         Is::Leave(ask) => reply(ask, |_| daemon.leave()),
         Is::StopGroups(ask) => {
-            reply(ask, |_| engine().map(|engine| runtime.block_on(engine.departure.end_groups())))
+            reply(ask, |_| parts().map(|parts| runtime.block_on(parts.departure.end_groups())))
         }
         Is::Destroy(ask) => reply(ask, |_| daemon.destroy()),
         Is::Rejoin(ask) => reply(ask, |ask| daemon.rejoin(&ask.token, ask.discard)),
         Is::Token(ask) => reply(ask, |ask| {
-            runtime.block_on(engine()?.admission.make_token(Duration::from_secs(ask.valid_s), ask.uses))
+            runtime.block_on(parts()?.admission.make_token(Duration::from_secs(ask.valid_s), ask.uses))
         }),
-        Is::Status(ask) => {
-            reply(ask, |_| engine().map(|engine| engine.view.status(engine.view.witness_at())))
-        }
-        Is::Db(ask) => reply(ask, |_| Ok(engine()?.db.read().without_secrets())),
-        Is::Command(ask) => reply(ask, |ask| engine()?.commands.order(*ask.command)),
-        Is::Rehearse(ask) => reply(ask, |ask| engine()?.commands.rehearse(*ask.command)),
+        Is::Status(ask) => reply(ask, |_| parts().map(|parts| parts.view.status(parts.view.witness_at()))),
+        Is::Db(ask) => reply(ask, |_| Ok(parts()?.node.db.read().without_secrets())),
+        Is::Command(ask) => reply(ask, |ask| parts()?.commands.order(*ask.command)),
+        Is::Rehearse(ask) => reply(ask, |ask| parts()?.commands.rehearse(*ask.command)),
         Is::ResourceTypes(ask) => reply(ask, |ask| {
-            let db = engine()?.db.read().clone();
+            let db = parts()?.node.db.read().clone();
             properties::describe(&db, ask.kind.as_deref())
         }),
-        Is::CatchUp(ask) => {
-            reply(ask, |_| runtime.block_on(engine()?.consensus.see_all(LIMIT)).map_err(anyhow::Error::msg))
-        }
+        Is::CatchUp(ask) => reply(ask, |_| {
+            runtime.block_on(parts()?.liveness.consensus.see_all(LIMIT)).map_err(anyhow::Error::msg)
+        }),
         Is::CatchUpBriefly(ask) => {
-            reply(ask, |_| runtime.block_on(engine()?.view.see_all_briefly()).map_err(anyhow::Error::msg))
+            reply(ask, |_| runtime.block_on(parts()?.view.see_all_briefly()).map_err(anyhow::Error::msg))
         }
         Is::TaskProgress(ask) => reply(ask, |ask| {
-            runtime.block_on(engine()?.view.task_progress(ask.node)).map_err(anyhow::Error::msg)
+            runtime.block_on(parts()?.view.task_progress(ask.node)).map_err(anyhow::Error::msg)
         }),
-        Is::History(ask) => reply(ask, |ask| runtime.block_on(engine()?.view.history(ask))),
-        Is::Networks(ask) => reply(ask, |_| Ok(engine()?.routes.status())),
-        Is::BalanceDryRun(ask) => reply(ask, |_| Ok(engine()?.view.balance_dry_run())),
+        Is::History(ask) => reply(ask, |ask| runtime.block_on(parts()?.view.history(ask))),
+        Is::Networks(ask) => reply(ask, |_| Ok(parts()?.routes.status())),
+        Is::BalanceDryRun(ask) => reply(ask, |_| Ok(parts()?.view.balance_dry_run())),
         Is::Control(ask) => reply(ask, |ask| {
-            runtime.block_on(engine()?.group_service.control_resource(&ask.resource, ask.verb, ask.arguments))
+            runtime.block_on(parts()?.group_service.control_resource(&ask.resource, ask.verb, ask.arguments))
         }),
         Is::MoveProgress(ask) => {
-            reply(ask, |ask| runtime.block_on(engine()?.group_service.move_progress(&ask.group)))
+            reply(ask, |ask| runtime.block_on(parts()?.group_service.move_progress(&ask.group)))
         }
         Is::GiveUpMove(ask) => {
-            reply(ask, |ask| runtime.block_on(engine()?.group_service.cancel_move(ask.group)))
+            reply(ask, |ask| runtime.block_on(parts()?.group_service.cancel_move(ask.group)))
         }
         Is::Line(ask) => {
-            reply(ask, |ask| runtime.block_on(engine()?.group_service.use_line(ask.node, ask.step)))
+            reply(ask, |ask| runtime.block_on(parts()?.group_service.use_line(ask.node, ask.step)))
         }
         Is::MakeDiskWitness(ask) => reply(ask, |ask| {
-            runtime.block_on(engine()?.witness_setup.make_disk_witness(ask.device, ask.name, ask.force))
+            runtime.block_on(parts()?.witness_setup.make_disk_witness(ask.device, ask.name, ask.force))
         }),
         Is::SetWitnessNode(ask) => reply(ask, |ask| {
-            let (engine, valid) = (engine()?, Duration::from_secs(ask.valid_s));
-            runtime.block_on(engine.admission.name_witness_node(
-                &engine.witness_setup,
+            let (parts, valid) = (parts()?, Duration::from_secs(ask.valid_s));
+            runtime.block_on(parts.admission.name_witness_node(
+                &parts.witness_setup,
                 ask.name,
                 ask.addr,
                 valid,
@@ -80,25 +78,30 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         }),
         Is::ForceStart(ask) => reply(ask, |ask| daemon.force_start(&ask.name)),
         Is::AddVolume(ask) => {
-            reply(ask, |ask| engine()?.commands.add_volume(&ask.name, &ask.preferred, ask.lun))
+            reply(ask, |ask| parts()?.commands.add_volume(&ask.name, &ask.preferred, ask.lun))
         }
         Is::RemoveVolume(ask) => {
-            reply(ask, |ask| runtime.block_on(engine()?.removal.remove_volume(&ask.name)))
+            reply(ask, |ask| runtime.block_on(parts()?.removal.remove_volume(&ask.name)))
         }
-        Is::Backup(ask) => reply(ask, |_| backup::text(&engine()?.db.read())),
-        Is::RecordRepair(ask) => reply(ask, |ask| engine()?.commands.record_repair(ask.key, ask.value)),
+        Is::Backup(ask) => reply(ask, |_| backup::text(&parts()?.node.db.read())),
+        Is::RecordRepair(ask) => reply(ask, |ask| parts()?.commands.record_repair(ask.key, ask.value)),
         Is::Restore(ask) => reply(ask, |ask| daemon.restore(&ask.path, ask.others_are_down)),
         Is::OpenFiles(ask) => {
-            let engine = engine()?;
+            let parts = parts()?;
             reply(ask, |ask| {
-                Ok(runtime.block_on(open_files::gather(&engine, &engine.peers, ask.volume, ask.limit)))
+                Ok(runtime.block_on(open_files::gather(
+                    &parts.node,
+                    &parts.liveness.peers,
+                    ask.volume,
+                    ask.limit,
+                )))
             })
         }
-        Is::Check(ask) => reply(ask, |_| Ok(runtime.block_on(engine()?.validator.check_cluster()))),
+        Is::Check(ask) => reply(ask, |_| Ok(runtime.block_on(parts()?.validator.check_cluster()))),
         Is::FenceTest(ask) => {
-            reply(ask, |ask| runtime.block_on(engine()?.validator.fence_test_on(ask.node, ask.step)))
+            reply(ask, |ask| runtime.block_on(parts()?.validator.fence_test_on(ask.node, ask.step)))
         }
-        Is::Reconnect(ask) => reply(ask, |ask| Ok(runtime.block_on(engine()?.book.reconnect(ask.addrs)))),
+        Is::Reconnect(ask) => reply(ask, |ask| Ok(runtime.block_on(parts()?.book.reconnect(ask.addrs)))),
     }
 }
 

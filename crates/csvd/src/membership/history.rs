@@ -1,5 +1,6 @@
 //! Keeps a copy of this node's load history on the next node that takes it.
 
+use super::heartbeats::Liveness;
 use crate::node::LocalNode;
 use crate::node::detector::FailureDetector;
 use crate::node::proposer::Proposer;
@@ -19,14 +20,19 @@ const ASK_LIMIT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub(crate) struct HistoryCopier {
-    pub(crate) node: LocalNode,
-    pub(crate) proposer: Proposer,
-    pub(crate) peers: Peers,
-    pub(crate) detector: Arc<FailureDetector>,
-    pub(crate) ledger: &'static csv_tasks::Ledger,
+    node: LocalNode,
+    proposer: Proposer,
+    peers: Peers,
+    detector: Arc<FailureDetector>,
+    ledger: &'static csv_tasks::Ledger,
 }
 
 impl HistoryCopier {
+    pub(crate) fn new(from: &Liveness, ledger: &'static csv_tasks::Ledger) -> HistoryCopier {
+        let Liveness { node, proposer, peers, detector, .. } = from.clone();
+        HistoryCopier { node, proposer, peers, detector, ledger }
+    }
+
     /// Starts the thread.
     pub(crate) fn watch(self) {
         let (mut keeper, mut round) = (None, 0);

@@ -18,7 +18,7 @@ pub(crate) struct SelfFencing {
     pub(crate) raft: csv_raft::Handle,
     pub(crate) proposer: Proposer,
     pub(crate) quorum: QuorumWriter,
-    pub(crate) address_advice: AddressAdvice,
+    pub(crate) advice: AddressAdvice,
     pub(crate) on_change: Callback,
 }
 
@@ -50,7 +50,7 @@ impl SelfFencing {
             _ if !is_awake => Some("this node stalled and has not reached a quorum since".to_owned()),
             Role::Leader | Role::Learner | Role::Follower | Role::Candidate => Some(format!(
                 "no quorum: this node has not reached a majority of the voters for {limit_ms} ms{}",
-                self.address_advice.get()
+                self.advice.get()
             )),
         };
         if let Some(contact_ms) = self.node.quorum.last_contact_since_boot().filter(|_| why.is_none()) {

@@ -36,7 +36,7 @@ pub(crate) struct LocalVolume {
 /// The volumes that run. Network threads use it too, so the lock of `running` is never held during I/O or a wait for an agent.
 pub(crate) struct Volumes {
     node: LocalNode,
-    scanner: Arc<LunScanner>,
+    pub(crate) scanner: Arc<LunScanner>,
     directories: Arc<Directories>,
     /// Held while csvfs's configuration is written.
     writing: Mutex<()>,
@@ -48,8 +48,8 @@ pub(crate) struct Volumes {
 }
 
 impl Volumes {
-    pub(crate) fn new(node: LocalNode, scanner: Arc<LunScanner>) -> Volumes {
-        let (directories, writing, running, leaving, closed) = Default::default();
+    pub(crate) fn new(node: LocalNode) -> Volumes {
+        let (scanner, directories, writing, running, leaving, closed) = Default::default();
         Volumes { node, scanner, directories, writing, running, leaving, closed }
     }
 

@@ -1,8 +1,11 @@
-//! What other nodes ask of this one, and the beats that it sends.
+//! Serves the cluster protocol to other nodes.
 
-use super::Engine;
 use crate::consensus::transport::rpc_of;
+use crate::membership::admission::Admission;
+use crate::membership::heartbeats::Liveness;
+use crate::network::address_book::AddressBook;
 use crate::network::trust;
+use crate::node::Callback;
 use bytes::Bytes;
 use csv_cluster::db::Envelope;
 use csv_cluster::quorum::VoterId as Voter;
@@ -10,24 +13,33 @@ use csv_net::{
     Beat, Handler, JoinGrant, Joining, Peer, ProposeRefusal, Proposed, RaftCall, Refusal, RefusalKind,
     VoterId, async_trait,
 };
-use csv_raft::{ProposeError, ServeError};
+use csv_raft::{BoxFuture, ProposeError, ServeError};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A proposal of another node.
 const PROPOSE_LIMIT: Duration = Duration::from_secs(5);
 
-/// Serves the cluster protocol.
-pub(crate) struct NodeHandler(pub(crate) Arc<Engine>);
+pub(crate) type Reply = BoxFuture<'static, Result<Bytes, Refusal>>;
+
+pub(crate) struct PeerService {
+    pub(crate) liveness: Liveness,
+    pub(crate) book: Arc<AddressBook>,
+    pub(crate) admission: Admission,
+    /// Called when another node's report has changed.
+    pub(crate) on_report: Callback,
+    /// Serves a [`csv_node_tools::check::NodeRequest`].
+    pub(crate) dispatch: Box<dyn Fn(Bytes) -> Reply + Send + Sync>,
+}
 
 #[async_trait]
-impl Handler for NodeHandler {
+impl Handler for PeerService {
     fn allowed(&self, peer: &Peer) -> bool {
-        self.0.book.is_member(peer)
+        self.book.is_member(peer)
     }
 
     fn connected(&self, peer: &Peer, from: std::net::IpAddr) {
-        self.0.book.seen(peer.node_id, from);
+        self.book.seen(peer.node_id, from);
     }
 
     fn speaks_for(&self, peer: &Peer, voter: VoterId) -> bool {
@@ -39,11 +51,11 @@ impl Handler for NodeHandler {
             || Refusal::new(RefusalKind::NotHere, format!("voter {} does not run here", call.instance));
         let rpc = rpc_of(call.kind);
         let handle = if call.instance == Voter::WITNESS.0 {
-            let voter = self.0.consensus.witness.get().ok_or_else(not_here)?;
+            let voter = self.liveness.consensus.witness.get().ok_or_else(not_here)?;
             let answer = voter.serve(rpc, &call.payload).await;
             return answer.map(Bytes::from).map_err(|why| Refusal::new(RefusalKind::Stopped, why));
-        } else if call.instance == u64::from(self.0.me().0) {
-            self.0.consensus.raft().clone()
+        } else if call.instance == u64::from(self.liveness.node.me().0) {
+            self.liveness.consensus.raft().clone()
         } else {
             return Err(not_here());
         };
@@ -57,8 +69,8 @@ impl Handler for NodeHandler {
 
     fn beat(&self, peer: &Peer, beat: Beat) {
         // A coordinator here may wait for a csvfs that hangs there.
-        if self.0.liveness.receive(peer.node_id, &beat) {
-            self.0.volumes.wake_all();
+        if self.liveness.receive(peer.node_id, &beat) {
+            (self.on_report)();
         }
     }
 
@@ -68,7 +80,7 @@ impl Handler for NodeHandler {
         if decoded.by != peer.node_id {
             return Err(refuse(format!("{peer} is not allowed to send commands for {}", decoded.by)));
         }
-        match self.0.consensus.give(decoded, PROPOSE_LIMIT).await {
+        match self.liveness.consensus.give(decoded, PROPOSE_LIMIT).await {
             Ok(answer) => Ok(answer.into()),
             Err(ProposeError::NotLeader { leader }) => {
                 Err(ProposeRefusal::NotLeader { leader: leader.map(|(id, _)| id) })
@@ -83,14 +95,14 @@ impl Handler for NodeHandler {
     }
 
     async fn admin(&self, _peer: Peer, request_json: Bytes) -> Result<Bytes, Refusal> {
-        crate::node_requests::answer_node(&self.0, &request_json).await
+        (self.dispatch)(request_json).await
     }
 
     async fn join(&self, joining: Joining) -> Result<JoinGrant, Refusal> {
-        self.0.admission.admit_node(joining).await
+        self.admission.admit_node(joining).await
     }
 
     fn is_node(&self, addr: std::net::IpAddr) -> bool {
-        trust::is_node(&self.0.db.read(), addr)
+        trust::is_node(&self.liveness.node.db.read(), addr)
     }
 }
