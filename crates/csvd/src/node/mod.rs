@@ -12,6 +12,8 @@ pub(crate) mod proposer;
 pub(crate) mod quorum;
 pub(crate) mod reports;
 pub(crate) mod rpc;
+#[cfg(test)]
+pub(crate) mod testing;
 
 use clock::Clock;
 use csv_cluster::db::ClusterDb;

@@ -14,6 +14,8 @@ pub(crate) mod ports;
 mod registrations;
 mod round;
 mod steps;
+#[cfg(test)]
+mod tests;
 
 use super::copies::Notes;
 use crate::network::routes::Routes;
