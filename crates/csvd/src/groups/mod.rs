@@ -40,6 +40,8 @@ mod release;
 pub(crate) mod service;
 mod spec;
 mod status;
+#[cfg(test)]
+mod tests;
 mod tickle;
 mod user_files;
 
