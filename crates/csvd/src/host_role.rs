@@ -2,9 +2,7 @@
 
 use crate::admin::Current;
 use crate::groups::processes::stop_previous_hosts;
-use crate::node::clock::unix_ms;
-use crate::node::events::Events;
-use crate::node::identity;
+use crate::node::{Events, identity, unix_ms};
 use crate::supervisor::process::end_leftovers;
 use crate::witness::node::{self, WitnessNode};
 use anyhow::{Result, bail};

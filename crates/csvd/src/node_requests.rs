@@ -2,7 +2,7 @@
 
 use crate::admin::open_files;
 use crate::network::trust;
-use crate::node::clock::unix_ms;
+use crate::node::unix_ms;
 use crate::parts::{LEDGER, Parts};
 use crate::witness::setup;
 use bytes::Bytes;

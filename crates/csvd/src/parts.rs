@@ -34,15 +34,10 @@ use crate::network::routes::Routes;
 use crate::network::secrets::{self, SharedSecrets};
 use crate::network::{self, clones, trust};
 use crate::node::clock::SystemClock;
-use crate::node::db::Db;
-use crate::node::detector::FailureDetector;
-use crate::node::events::Events;
-use crate::node::forwarder::EventForwarder;
-use crate::node::identity::Identity;
-use crate::node::incarnation::Incarnation;
-use crate::node::proposer::Proposer;
-use crate::node::reports::Reports;
-use crate::node::{Callback, LocalNode, NodeControl};
+use crate::node::{
+    Callback, Db, EventForwarder, Events, FailureDetector, Identity, Incarnation, LocalNode, NodeControl,
+    Proposer, Reports,
+};
 use crate::node_requests;
 use crate::san::{iscsi, multipath};
 use crate::volumes::agent::AgentLinks;

@@ -9,7 +9,7 @@
 //! killed; it is put out only by a stop in good order (the "magic close" of
 //! <https://docs.kernel.org/watchdog/watchdog-api.html>).
 
-use crate::node::events::Events;
+use crate::node::Events;
 use anyhow::{Context, Result};
 use sd_notify::NotifyState;
 use std::fs::{self, File, OpenOptions};

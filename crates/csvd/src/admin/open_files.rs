@@ -1,7 +1,6 @@
 //! Gathers the open files and the locks of a volume from all nodes.
 
-use crate::node::LocalNode;
-use crate::node::rpc::AskNode;
+use crate::node::{AskNode, LocalNode};
 use crate::volumes::Volumes;
 use csv_cluster::db::NodeState;
 use csv_file_helper::files::{NodeOpenFiles, OpenFiles};

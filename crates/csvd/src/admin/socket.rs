@@ -5,8 +5,7 @@
 
 use super::volume_requests::VolumeRequests;
 use super::{Current, Dispatch, audit};
-use crate::node::Callback;
-use crate::node::events::Events;
+use crate::node::{Callback, Events};
 use anyhow::Context;
 use csv_api_client::client::read_line;
 use csv_api_server::audit::{HERE, root};

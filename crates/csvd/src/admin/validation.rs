@@ -5,9 +5,7 @@
 
 use super::view::ClusterView;
 use crate::membership::version::VERSION;
-use crate::node::LocalNode;
-use crate::node::clock::unix_ms;
-use crate::node::rpc::AskNode;
+use crate::node::{AskNode, LocalNode, unix_ms};
 use crate::san::VolumeDevices;
 use csv_cluster::db::FEATURE_LEVEL;
 use csv_lun::{Lun, LunOptions};

@@ -2,11 +2,7 @@
 
 use crate::consensus::Consensus;
 use crate::membership::manager;
-use crate::node::LocalNode;
-use crate::node::detector::FailureDetector;
-use crate::node::proposer::ReplicatedLog;
-use crate::node::reports::Reports;
-use crate::node::rpc::AskNode;
+use crate::node::{AskNode, FailureDetector, LocalNode, ReplicatedLog, Reports};
 use crate::witness::driver::DiskWitness;
 use anyhow::{Result, ensure};
 use csv_api_client::model::{ClusterStatus, NodeStatus, QuorumStatus};

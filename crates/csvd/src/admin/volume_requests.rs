@@ -2,9 +2,7 @@
 
 use super::open_files;
 use super::view::ClusterView;
-use crate::node::LocalNode;
-use crate::node::clock::unix_ms;
-use crate::node::proposer::Proposer;
+use crate::node::{LocalNode, Proposer, unix_ms};
 use crate::supervisor::{Order, Supervisor};
 use crate::volumes::fence_request::fence_node;
 use crate::volumes::{LocalVolume, Volumes};

@@ -6,8 +6,7 @@
 //! epochs and generations go on far above what it knows (`csv_cluster`, `apply/restore.rs`). So on each LUN one side wins even if the
 //! others were not gone after all. What they have decided and this node has not heard is lost.
 
-use crate::node::clock::unix_ms;
-use crate::node::identity::{self, Identity};
+use crate::node::{Identity, identity, unix_ms};
 use anyhow::{Context, Result};
 use csv_cluster::db::Command;
 use csv_raft::RaftNode;

@@ -8,11 +8,9 @@ pub(crate) mod forced_start;
 pub(crate) mod transport;
 pub(crate) mod witness_voter;
 
-use crate::node::clock::{boot_ms, unix_ms};
-use crate::node::db::{Applier, Db};
-use crate::node::identity::{self, Identity};
-use crate::node::proposer::{Failed, RETRY_PAUSE, ReplicatedLog};
-use crate::node::rpc::AskNode;
+use crate::node::db::Applier;
+use crate::node::proposer::RETRY_PAUSE;
+use crate::node::{AskNode, Db, Failed, Identity, ReplicatedLog, boot_ms, identity, unix_ms};
 use csv_cluster::clock::ClusterClock;
 use csv_cluster::db::{Applied, ClusterDb, Command, Envelope, Witness, decode_answer, encode_answer};
 use csv_cluster::quorum::VoterId;

@@ -9,7 +9,8 @@
 //! that node cannot be elected. So a witness that has heard no leader for [`LEADERLESS`] stands for election, gives a node
 //! that has caught up the lead, and stands back again.
 
-use crate::node::db::{Applier, Db};
+use crate::node::Db;
+use crate::node::db::Applier;
 use csv_cluster::db::ClusterDb;
 use csv_cluster::quorum::VoterId as Voter;
 use csv_cluster::timers::WITNESS_LEADERLESS_MS;

@@ -4,8 +4,7 @@
 //! under the present coordinator and the present csvfs. A new coordinator or csvfs is therefore always seen as an outage, however
 //! short. Probes run in threads of their own, at most one for each volume, and a healthy volume is not probed again.
 
-use crate::node::reports::Reports;
-use crate::node::{Callback, LocalNode};
+use crate::node::{Callback, LocalNode, Reports};
 use crate::volumes::Volumes;
 use csv_cluster::groups::local::Wait;
 use csv_cluster::groups::outage::{Outage, Seen};

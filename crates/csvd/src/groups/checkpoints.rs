@@ -13,8 +13,7 @@
 
 use super::user_files::Place;
 use super::{GroupCall, Groups, Message};
-use crate::node::LocalNode;
-use crate::node::proposer::{Failed, Proposer};
+use crate::node::{Failed, LocalNode, Proposer};
 use csv_cluster::db::{
     ClusterDb, Command, FileHead, Followed, Ownership, Resource, ResourceState, file_server,
 };

@@ -6,8 +6,7 @@
 
 use super::tickle;
 use crate::network::own_address::address_of;
-use crate::node::LocalNode;
-use crate::node::rpc::AskNode;
+use crate::node::{AskNode, LocalNode};
 use crate::san::sock_diag;
 use csv_cluster::db::{Resource, ResourceState};
 use csv_net::Peers;

@@ -1,8 +1,7 @@
 //! Pings the guest agents that other groups wait for ([`csv_cluster::groups::start_order`]), and reports those that respond.
 
 use super::Groups;
-use crate::node::proposer::Proposer;
-use crate::node::{Callback, LocalNode};
+use crate::node::{Callback, LocalNode, Proposer};
 use csv_cluster::groups::start_order::awaited_agents;
 use csv_vm::PING_AGENT;
 use std::collections::BTreeMap;

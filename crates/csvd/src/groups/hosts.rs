@@ -5,7 +5,7 @@
 
 use super::Caller;
 use super::processes::{Adopted, HostProcess, Launcher, Started};
-use crate::node::clock::Clock;
+use crate::node::Clock;
 use csv_resource_host::api::{NodeInfo, Spec};
 use csv_resource_host::client::ClientError;
 use csv_resource_host::protocol::{Entry, HostState, Outcome, ToHost};

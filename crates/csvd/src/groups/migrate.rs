@@ -21,8 +21,7 @@
 
 use super::service::{GroupRequest, GroupService, PREPARE_LIMIT, QUICK, SEND_LIMIT};
 use super::{Groups, Message};
-use crate::node::LocalNode;
-use crate::node::proposer::Failed;
+use crate::node::{Failed, LocalNode};
 use csv_cluster::db::{Command, GroupState, Node};
 use csv_node_tools::groups::MoveProgress;
 use csv_types::NodeId;

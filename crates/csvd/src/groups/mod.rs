@@ -45,8 +45,7 @@ mod tests;
 mod tickle;
 mod user_files;
 
-use crate::node::Callback;
-use crate::node::forwarder::EventForwarder;
+use crate::node::{Callback, EventForwarder};
 use anyhow::{Context, Result};
 use availability::Sources;
 use csv_cluster::failover::NodeReport;

@@ -4,9 +4,7 @@
 //! arrive. Refusals need nothing: the group has another owner by then, and the driver sees that.
 
 use super::{Groups, Observed};
-use crate::node::LocalNode;
-use crate::node::forwarder::EventForwarder;
-use crate::node::proposer::Proposer;
+use crate::node::{EventForwarder, LocalNode, Proposer};
 use csv_cluster::db::{Command, Group, GroupState, ResourceState, ResourceStatus};
 use csv_types::NodeId;
 use std::collections::BTreeMap;

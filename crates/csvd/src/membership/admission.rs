@@ -1,9 +1,7 @@
 //! Issues join tokens, and admits nodes and the witness node that present one.
 
 use crate::network::trust::{CERTIFICATE, WITNESS_NODE};
-use crate::node::LocalNode;
-use crate::node::clock::unix_ms;
-use crate::node::proposer::{Failed, Proposer};
+use crate::node::{Failed, LocalNode, Proposer, unix_ms};
 use crate::witness::setup::WitnessSetup;
 use anyhow::Result;
 use csv_cluster::db::{Applied, ClusterDb, Command, NewNode, Node, NodeState, Refused, Witness};

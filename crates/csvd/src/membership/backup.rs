@@ -10,8 +10,7 @@
 //! the restore can be repeated.
 
 use super::join::{aside_remains, new_node};
-use crate::node::clock::unix_ms;
-use crate::node::identity::{self, Identity};
+use crate::node::{Identity, identity, unix_ms};
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::ClusterDb;
 use csv_net::{NodeKey, Peer, who_is_at, write_secrets};

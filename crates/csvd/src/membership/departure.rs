@@ -2,8 +2,7 @@
 
 use crate::consensus::Consensus;
 use crate::groups::Groups;
-use crate::node::LocalNode;
-use crate::node::proposer::{Failed, Proposer};
+use crate::node::{Failed, LocalNode, Proposer};
 use anyhow::{Result, bail, ensure};
 use csv_cluster::db::{ClusterDb, Command, Node, Refused, StopStage};
 use csv_cluster::quorum::{VoterId, majority, may_stop_with_vote};

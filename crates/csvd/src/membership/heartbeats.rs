@@ -1,13 +1,8 @@
 //! Sends and receives heartbeats.
 
 use crate::consensus::Consensus;
-use crate::node::LocalNode;
-use crate::node::clock::boot_ms;
 use crate::node::contact::vouches;
-use crate::node::detector::FailureDetector;
-use crate::node::proposer::{Proposer, ReplicatedLog};
-use crate::node::quorum::QuorumWriter;
-use crate::node::reports::Reports;
+use crate::node::{FailureDetector, LocalNode, Proposer, QuorumWriter, ReplicatedLog, Reports, boot_ms};
 use bytes::Bytes;
 use csv_cluster::contact::Standing;
 use csv_cluster::failover::NodeReport;

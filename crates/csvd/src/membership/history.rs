@@ -1,10 +1,7 @@
 //! Keeps a copy of this node's load history on the next node that takes it.
 
 use super::heartbeats::Liveness;
-use crate::node::LocalNode;
-use crate::node::detector::FailureDetector;
-use crate::node::proposer::Proposer;
-use crate::node::rpc::AskNode;
+use crate::node::{AskNode, FailureDetector, LocalNode, Proposer};
 use csv_net::Peers;
 use csv_node_tools::check::NodeRequest;
 use csv_node_tools::history::{CopyReply, Extent};

@@ -3,9 +3,7 @@
 use super::version::VERSION;
 use crate::consensus::Consensus;
 use crate::network::trust::WITNESS_NODE;
-use crate::node::clock::unix_ms;
-use crate::node::identity::{self, Identity};
-use crate::node::proposer::{Failed, ReplicatedLog};
+use crate::node::{Failed, Identity, ReplicatedLog, identity, unix_ms};
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{Command, FEATURE_LEVEL, Init, NewNode, Secrets};
 use csv_net::{JoinGrant, JoinOptions, JoinRequest, NodeKey, Token, write_secrets};

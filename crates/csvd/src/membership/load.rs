@@ -1,9 +1,7 @@
 //! How busy this machine is, for its report: placement and balancing go by it.
 
 use super::system_disk;
-use crate::node::clock::unix_ms;
-use crate::node::proposer::Proposer;
-use crate::node::{Callback, LocalNode};
+use crate::node::{Callback, LocalNode, Proposer, unix_ms};
 use csv_cluster::failover::DiskSpace;
 use parking_lot::Mutex;
 use std::fs;

@@ -1,8 +1,7 @@
 //! A node that was declared down takes a new incarnation, once nothing of the previous one runs.
 
 use crate::groups::Groups;
-use crate::node::incarnation::Incarnation;
-use crate::node::{Callback, LocalNode};
+use crate::node::{Callback, Incarnation, LocalNode};
 use crate::volumes::Volumes;
 use csv_cluster::db::{Node, NodeState};
 use std::sync::Arc;

@@ -3,8 +3,7 @@
 use super::load::Load;
 use crate::groups::Groups;
 use crate::groups::fit::FitWatch;
-use crate::node::LocalNode;
-use crate::node::reports::Reports;
+use crate::node::{LocalNode, Reports};
 use crate::volumes::{LocalVolume, Volumes};
 use csv_cluster::failover::NodeReport;
 use std::sync::Arc;

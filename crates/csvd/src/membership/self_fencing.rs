@@ -4,9 +4,7 @@
 use super::heartbeats::disk_is_lost;
 use crate::groups::Groups;
 use crate::network::own_address::AddressAdvice;
-use crate::node::proposer::Proposer;
-use crate::node::quorum::QuorumWriter;
-use crate::node::{Callback, LocalNode};
+use crate::node::{Callback, LocalNode, Proposer, QuorumWriter};
 use crate::volumes::Volumes;
 use csv_api_client::model::ClusterStatus;
 use csv_cluster::quorum::DISK_LIMIT_MS;

@@ -1,10 +1,7 @@
 //! The disk that holds this node's database: its free space, and telling the cluster when it has failed.
 
 use crate::consensus::Consensus;
-use crate::node::LocalNode;
-use crate::node::clock::unix_ms;
-use crate::node::events::new_event;
-use crate::node::proposer::Failed;
+use crate::node::{Failed, LocalNode, new_event, unix_ms};
 use csv_cluster::db::{Command, EventKind};
 use csv_cluster::failover::DiskSpace;
 use csv_raft::Stop;

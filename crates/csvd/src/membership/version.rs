@@ -1,8 +1,7 @@
 //! After an update of its software a node says so: the cluster's feature level can be raised only when every node's record
 //! has one that knows it.
 
-use crate::node::LocalNode;
-use crate::node::proposer::{Failed, Proposer};
+use crate::node::{Failed, LocalNode, Proposer};
 use csv_cluster::db::{ClusterDb, Command, FEATURE_LEVEL};
 use csv_types::NodeId;
 use std::time::Duration;

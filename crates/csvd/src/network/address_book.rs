@@ -5,9 +5,7 @@
 //! each node records its own address ([`super::networks`]), which ends the hint.
 
 use super::trust::{self, Introduced, WITNESS_NODE, is_witness_node, witness_address};
-use crate::node::LocalNode;
-use crate::node::detector::FailureDetector;
-use crate::node::rpc::AskNode;
+use crate::node::{AskNode, FailureDetector, LocalNode};
 use csv_net::{Peer, PeerAddr, Peers, who_is_at};
 use csv_node_tools::check::NodeRequest;
 use csv_types::NodeId;

@@ -3,7 +3,7 @@
 //! A clone has the node's key, so the other nodes cannot tell the two apart. The clone has to recognize itself.
 
 use super::address_book::Addresses;
-use crate::node::identity::Identity;
+use crate::node::Identity;
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use csv_net::{PeerAddr, Peers, PeersOptions, Secrets, who_is_at};

@@ -2,8 +2,7 @@
 
 use super::clones;
 use crate::consensus::{Consensus, forced_start};
-use crate::node::LocalNode;
-use crate::node::proposer::{Failed, ReplicatedLog};
+use crate::node::{Failed, LocalNode, ReplicatedLog};
 use csv_cluster::db::{ClusterDb, Command, Resource};
 use csv_cluster::networks::{addresses_key, to_property};
 use csv_net::Secrets;

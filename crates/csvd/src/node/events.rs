@@ -5,7 +5,7 @@
 //! ring is filled from the files at start. If the file cannot be written, the event stays in memory and the
 //! failure is logged: events never stop the daemon, nor does a slow disk ([`csv_sys::events`]).
 
-use super::clock::unix_ms;
+use super::unix_ms;
 use csv_cluster::db::{EventKind, NewEvent};
 use csv_sys::events::{EventFile, moved_away};
 use csv_types::NodeId;

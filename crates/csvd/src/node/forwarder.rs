@@ -1,9 +1,6 @@
 //! Copies this node's events of general interest to the cluster's log.
 
-use super::LocalNode;
-use super::clock::unix_ms;
-use super::events::new_event;
-use super::proposer::Proposer;
+use super::{LocalNode, Proposer, new_event, unix_ms};
 use csv_cluster::db::{Command, EventKind, NewEvent};
 use csv_types::admin::Event;
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 //! the former life can write a LUN any more (see `csv_cluster::db::node`). It is kept in `<run_dir>`, which is lost at
 //! boot, so that a csvd that starts again and finds its csvfs processes running goes on in the same life.
 
-use super::clock::unix_ms;
+use super::unix_ms;
 use anyhow::{Context, Result};
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -3,29 +3,35 @@
 pub(crate) mod clock;
 pub(crate) mod contact;
 pub(crate) mod db;
-pub(crate) mod detector;
-pub(crate) mod events;
+mod detector;
+mod events;
 pub(crate) mod forwarder;
 pub(crate) mod identity;
-pub(crate) mod incarnation;
+mod incarnation;
 pub(crate) mod proposer;
-pub(crate) mod quorum;
-pub(crate) mod reports;
-pub(crate) mod rpc;
+mod quorum;
+mod reports;
+mod rpc;
 #[cfg(test)]
 pub(crate) mod testing;
 
-use clock::Clock;
+pub(crate) use clock::{Clock, boot_ms, unix_ms};
+pub(crate) use db::Db;
+pub(crate) use detector::FailureDetector;
+pub(crate) use events::{Events, new_event};
+pub(crate) use forwarder::EventForwarder;
+pub(crate) use identity::Identity;
+pub(crate) use incarnation::Incarnation;
+pub(crate) use proposer::{Failed, Proposer, ReplicatedLog};
+pub(crate) use quorum::{QuorumWatch, QuorumWriter};
+pub(crate) use reports::Reports;
+pub(crate) use rpc::AskNode;
+
 use csv_cluster::db::ClusterDb;
 use csv_cluster::networks::Networks;
 use csv_cluster::timers::Timers;
 use csv_types::NodeId;
 use csv_types::config::LocalConfig;
-use db::Db;
-use events::Events;
-use identity::Identity;
-use incarnation::Incarnation;
-use quorum::{QuorumWatch, QuorumWriter};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

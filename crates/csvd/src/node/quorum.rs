@@ -1,6 +1,6 @@
 //! Whether this node has quorum, and since when. [`super::contact`] says what counts as contact.
 
-use super::clock::Clock;
+use super::Clock;
 use super::contact::{Confirmed, Slept};
 use csv_net::Beat;
 use csv_raft::Metrics;

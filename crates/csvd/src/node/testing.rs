@@ -1,11 +1,7 @@
 //! Nodes in one process, for tests of the parts. They share one database and a clock that moves only when told to.
 
-use super::clock::Clock;
-use super::db::{Applier, Db};
-use super::events::Events;
-use super::identity::Identity;
-use super::proposer::{Failed, Proposer, ReplicatedLog};
-use super::{LocalNode, NodeControl};
+use super::db::Applier;
+use super::{Clock, Db, Events, Failed, Identity, LocalNode, NodeControl, Proposer, ReplicatedLog};
 use csv_cluster::db::{Applied, Command, decode_answer};
 use csv_net::async_trait;
 use csv_node_tools::testbed::Bed;

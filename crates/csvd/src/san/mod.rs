@@ -6,8 +6,7 @@ pub(crate) mod multipath;
 pub(crate) mod scanner;
 pub(crate) mod sock_diag;
 
-use crate::node::LocalNode;
-use crate::node::rpc::AskNode;
+use crate::node::{AskNode, LocalNode};
 use csv_net::Peers;
 use csv_node_tools::check::NodeRequest;
 use std::collections::BTreeMap;

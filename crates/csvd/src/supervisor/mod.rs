@@ -20,7 +20,7 @@ pub(crate) mod process;
 mod successor;
 pub(crate) mod unresponsive;
 
-use crate::node::events::Events;
+use crate::node::Events;
 use csv_api_client::client::{self, Client, ClientError};
 use csv_types::admin::{Answer, Request, RoleStatus};
 use csv_types::mount_point::MountPoint;

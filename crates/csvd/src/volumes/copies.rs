@@ -10,8 +10,7 @@
 //!
 //! A copy may be younger than the report. So the disk is watched after that until it goes on, as only the LUN does.
 
-use crate::node::LocalNode;
-use crate::node::reports::Reports;
+use crate::node::{LocalNode, Reports};
 use csv_cluster::db::volume::health::{noted_sign, sign_key};
 use csv_cluster::db::{ClusterDb, Command, NodeState, Volume};
 use csv_lun::{Lun, LunOptions};

@@ -1,7 +1,6 @@
 //! Fences a node at the request of this node's coordinator.
 
-use crate::node::LocalNode;
-use crate::node::proposer::Proposer;
+use crate::node::{LocalNode, Proposer};
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{ClusterDb, Command, MemberState};
 use csv_types::NodeId;

@@ -4,8 +4,7 @@
 //! the volume like any fenced one.
 
 use super::{LocalVolume, Volumes};
-use crate::node::LocalNode;
-use crate::node::proposer::Proposer;
+use crate::node::{LocalNode, Proposer};
 use crate::san::others_reach;
 use csv_cluster::db::Command;
 use csv_cluster::hang::{ALONE_MS, Hang};

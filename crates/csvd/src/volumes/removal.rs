@@ -6,11 +6,7 @@
 //! (`generation_floor`) and stay, because the volume may have been added again.
 
 use super::{LocalVolume, Volumes};
-use crate::node::LocalNode;
-use crate::node::events::new_event;
-use crate::node::proposer::Proposer;
-use crate::node::reports::Reports;
-use crate::node::rpc::AskNode;
+use crate::node::{AskNode, LocalNode, Proposer, Reports, new_event};
 use crate::san::{fencing, multipath};
 use anyhow::{Context, Result, bail};
 use csv_cluster::agent::Outcome;

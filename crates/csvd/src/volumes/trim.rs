@@ -2,8 +2,7 @@
 //! LUN what is free, piece by piece, and leaves the storage alone in between for longer than each piece took.
 
 use super::{LocalVolume, Volumes};
-use crate::node::LocalNode;
-use crate::node::proposer::Proposer;
+use crate::node::{LocalNode, Proposer};
 use anyhow::{Result, bail};
 use csv_cluster::db::{Command, VolumeState, trimmed_key};
 use csv_types::admin::{Answer, Request};

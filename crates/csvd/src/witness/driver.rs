@@ -15,9 +15,7 @@
 use super::effects::Running;
 use super::lun::{WitnessLun, is_witness};
 use crate::consensus::transport::WitnessSlot;
-use crate::node::LocalNode;
-use crate::node::clock::boot_ms;
-use crate::node::detector::FailureDetector;
+use crate::node::{FailureDetector, LocalNode, boot_ms};
 use crate::san::scanner;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::Witness as Config;

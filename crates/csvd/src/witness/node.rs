@@ -11,7 +11,7 @@ use crate::consensus::transport::{Net, rpc_of};
 use crate::consensus::witness_voter::WitnessVoter;
 use crate::network::listener::Listener;
 use crate::network::trust::{self, Introduced, WITNESS_NODE, is_witness_node};
-use crate::node::identity::{self, Identity};
+use crate::node::{Identity, identity};
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use csv_cluster::db::ClusterDb;

@@ -6,9 +6,7 @@
 
 use super::driver::find;
 use super::lun::{Region, key_of, voter};
-use crate::node::LocalNode;
-use crate::node::clock::unix_ms;
-use crate::node::proposer::{Failed, Proposer};
+use crate::node::{Failed, LocalNode, Proposer, unix_ms};
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{Command, NodeState, Witness};
 use csv_lun::reservation::Reservations;

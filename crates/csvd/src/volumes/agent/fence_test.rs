@@ -1,7 +1,6 @@
 //! Runs the [deferred fence test](csv_node_tools::fence_test::deferred) of a volume, and keeps a node that fails it off the LUN.
 
-use crate::node::LocalNode;
-use crate::node::proposer::Proposer;
+use crate::node::{LocalNode, Proposer};
 use anyhow::{Result, bail};
 use csv_cluster::db::{Command, parse_own_key, reservation_key};
 use csv_lun::array::Array;

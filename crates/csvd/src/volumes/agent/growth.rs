@@ -5,8 +5,7 @@
 //! The question stays in the database, so that a node that was away looks when it comes back.
 
 use super::Agent;
-use crate::node::LocalNode;
-use crate::node::proposer::Proposer;
+use crate::node::{LocalNode, Proposer};
 use crate::san::{multipath, scanner};
 use anyhow::{Context, Result};
 use csv_cluster::db::{ClusterDb, Command, Growth, grow_key, rescan_key, seen_key};

@@ -1,6 +1,6 @@
 //! Keeps the database's record of file system damage in step with what the owner's csvfs reports.
 
-use crate::node::events::new_event;
+use crate::node::new_event;
 use csv_cluster::db::volume::health::{damage, damage_key, move_refusal, repair_advice};
 use csv_cluster::db::{ClusterDb, Command, EventKind, VolumeState};
 use csv_types::NodeId;

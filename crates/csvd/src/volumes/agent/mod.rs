@@ -19,10 +19,7 @@ mod tests;
 
 use super::copies::Notes;
 use crate::network::routes::Routes;
-use crate::node::clock::Clock;
-use crate::node::proposer::Proposer;
-use crate::node::reports::Reports;
-use crate::node::{Callback, LocalNode};
+use crate::node::{Callback, Clock, LocalNode, Proposer, Reports};
 use crate::san::fencing::Fencing;
 use anyhow::{Context, Result, bail};
 use csv_cluster::agent::{Executor, NO_ABORT_WAIT_MS};

@@ -4,9 +4,8 @@ mod fakes;
 
 use super::{Agent, AgentLinks, Worker};
 use crate::network::routes::Routes;
-use crate::node::clock::Clock;
-use crate::node::reports::Reports;
 use crate::node::testing::{TestCluster, TestNode};
+use crate::node::{Clock, Reports};
 use csv_cluster::agent::NO_ABORT_WAIT_MS;
 use csv_cluster::db::{Command, MemberState, Volume, VolumeState, reservation_key};
 use csv_cluster::failover::NodeReport;

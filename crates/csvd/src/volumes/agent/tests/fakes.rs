@@ -1,6 +1,6 @@
 //! A csvfs and a LUN that do what they are told, and record it.
 
-use crate::node::clock::Clock;
+use crate::node::Clock;
 use crate::san::fencing::Fencing;
 use crate::volumes::agent::ports::{Csvfs, Lun};
 use crate::volumes::copies::WrongDisk;
