@@ -1,10 +1,9 @@
-//! The forced start: a node whose cluster has lost quorum for good goes on alone.
+//! The forced start: a node whose cluster has lost quorum for good continues alone. What the others decided without it is lost.
 //!
-//! The order is noted in a file; csvd starts anew, rewrites the membership in this node's database to itself, and takes the note
-//! away. A crash in between repeats it. The first command after that membership, written together with it, takes every volume
-//! from its owner, orders every key of the others to be fenced, also those that this node has not heard of, and has
-//! epochs and generations go on far above what it knows (`csv_cluster`, `apply/restore.rs`). So on each LUN one side wins even if the
-//! others were not gone after all. What they have decided and this node has not heard is lost.
+//! The request is recorded in a file. csvd restarts, makes this node the only voter and removes the file; a crash in between repeats that.
+//! The command that is written with the new membership takes every volume from its owner, has all other keys fenced, including unknown
+//! ones, and raises epochs and generations far (`csv_cluster`, `apply/restore.rs`). So one side wins on each LUN even if the others still
+//! run.
 
 use crate::node::{Identity, identity, unix_ms};
 use anyhow::{Context, Result};
@@ -16,14 +15,12 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// For csvctl to get its answer.
 const ANSWER_TIME: Duration = Duration::from_millis(300);
 
 fn path(state_dir: &Path) -> PathBuf {
     identity::dir(state_dir).join("force-start")
 }
 
-/// Notes the order, durably.
 pub(crate) fn note(state_dir: &Path) -> Result<()> {
     let path = path(state_dir);
     let write = || -> std::io::Result<()> {
@@ -33,7 +30,7 @@ pub(crate) fn note(state_dir: &Path) -> Result<()> {
     write().with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Puts a new csvd in the place of this one, in a moment. csvfs processes go on.
+/// Replaces this process with a new csvd, after a moment for csvctl to get its reply. csvfs keeps running.
 pub(crate) fn start_anew() {
     std::thread::spawn(|| {
         std::thread::sleep(ANSWER_TIME);
@@ -47,7 +44,7 @@ pub(crate) fn start_anew() {
     });
 }
 
-/// Carries a noted order out; before the database is opened.
+/// Executes a recorded request, before the database is opened.
 pub(super) fn carry_out(config: &LocalConfig, identity: &Identity, me: csv_raft::Identity) -> Result<()> {
     let path = path(&config.state_dir);
     if !path.exists() {

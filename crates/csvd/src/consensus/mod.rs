@@ -1,8 +1,4 @@
-//! Commands for the database, from any node: given to the leader, wherever it is.
-//!
-//! While there is no leader, and when the one that was asked does not lead any more, the command waits for the next
-//! one, up to its time limit. An outcome that is not known is reported as such; every command of the engine may be
-//! repeated, because the database refuses what is out of date.
+//! This node's Raft voter, which sends each command to the leader. Without a leader, a command waits for the next one, up to its limit.
 
 pub(crate) mod forced_start;
 pub(crate) mod transport;
@@ -26,17 +22,17 @@ use std::time::Duration;
 use tokio::time::Instant;
 use transport::{Net, WitnessSlot};
 
-/// One try; a leader that has lost its majority answers nothing.
+/// For one attempt. A leader that has lost quorum does not reply.
 const TRY_MAX: Duration = Duration::from_secs(3);
 
-/// For what was done to be seen on the node where it was ordered.
+/// For an administrator's command to become visible on this node.
 const SEE_MAX: Duration = Duration::from_secs(3);
 /// For a new leader to apply its first entry.
 const SPEAK_MAX: Duration = Duration::from_millis(500);
 
 enum Try {
     Done(Result<Applied, Failed>),
-    /// Nothing happened; this one may lead.
+    /// Nothing happened. This voter may be the leader.
     Elsewhere(Option<u64>, String),
 }
 
@@ -82,8 +78,7 @@ impl Consensus {
         &self.raft
     }
 
-    /// As [`Consensus::propose`], for an administrator: when this returns, what the command did can be seen here. A node that does not lead
-    /// hears of it a moment later than whoever carried it out.
+    /// As `propose`, but also waits until the command's effect is visible on this node.
     pub(crate) async fn order(&self, command: Command, limit: Duration) -> Result<Applied, Failed> {
         let applied = self.propose(command, limit).await?;
         if let Err(why) = self.see_all(SEE_MAX).await {
@@ -92,8 +87,7 @@ impl Consensus {
         Ok(applied)
     }
 
-    /// The index up to which commands may have been acknowledged. A leader knows it while its lease lasts, and once it has applied
-    /// what earlier leaders committed.
+    /// The index up to which commands may have been acknowledged. A leader knows it during its lease, after its first entry is applied.
     pub(crate) async fn acknowledged(&self) -> Result<Option<u64>, String> {
         let metrics = self.raft.wait_for(SPEAK_MAX, |metrics| metrics.speaks_since_ms().is_some()).await;
         let applied =
@@ -101,11 +95,7 @@ impl Consensus {
         Ok(applied.max(Some(self.db.last_command())))
     }
 
-    /// Waits until the database here has every acknowledged change. Unlike `catch_up` it needs no entry in the log, and relies on
-    /// the leader's lease: for administration, not for fencing.
-    ///
-    /// # Errors
-    /// The leader does not answer, or this node lags behind.
+    /// Waits until this node has applied every acknowledged change. It relies on the leader's lease, so it must not be used for fencing.
     pub(crate) async fn see_all(&self, limit: Duration) -> Result<(), String> {
         let leader = self.raft.metrics().leader.ok_or("the cluster has no leader")?;
         if leader == u64::from(self.me.0) {
@@ -117,7 +107,7 @@ impl Consensus {
         if is_here { Ok(()) } else { Err("the database of this node lags behind".to_owned()) }
     }
 
-    /// Carries a command out by whichever node answers, for one that nobody reaches and that therefore knows of no leader.
+    /// Submits a command through any node that responds. For a node that is unreachable itself, and so knows no leader.
     pub(crate) async fn propose_by_any(&self, command: Command, limit: Duration) -> Result<Applied, Failed> {
         let envelope = command.by(self.me, self.cluster_ms());
         let deadline = Instant::now() + limit;
@@ -125,7 +115,7 @@ impl Consensus {
         let mut why = "this node has no database yet".to_owned();
         for node in nodes {
             let mut hint = Some(u64::from(node.0));
-            // Whoever is asked knows who leads.
+            // A node that is not the leader names it.
             for _ in 0..2 {
                 let Some(asked) = hint.take() else { break };
                 match self.try_once(&envelope, Some(asked), deadline).await {
@@ -152,8 +142,7 @@ impl Consensus {
         }
     }
 
-    /// Puts a command into the log, on the leader, with the leader's time; every command comes by here. A new
-    /// witness comes in only when there is none, and none comes in between.
+    /// Appends a command on the leader, with the leader's time. Every command passes here. A new witness is accepted only if there is none.
     pub(crate) async fn give(
         &self,
         mut envelope: Envelope,
@@ -209,7 +198,7 @@ impl Consensus {
         }
     }
 
-    /// May a new witness come in? Only when this leader's own log has no membership with one.
+    /// A new witness is refused while the leader's own log has a membership with one.
     fn check_new_witness(&self, command: &Command) -> Result<(), String> {
         let Command::QuorumSet { config } = command else { return Ok(()) };
         if config.witness == Witness::None || config.witness == self.db.read().quorum.witness {
@@ -245,7 +234,7 @@ impl Consensus {
 #[async_trait]
 impl ReplicatedLog for Consensus {
     async fn propose(&self, command: Command, limit: Duration) -> Result<Applied, Failed> {
-        // The leader puts its own time in.
+        // The leader replaces the time with its own.
         let envelope = command.by(self.me, self.cluster_ms());
         let deadline = Instant::now() + limit;
         let mut hint = None;

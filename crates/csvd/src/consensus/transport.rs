@@ -1,5 +1,4 @@
-//! Raft's way to the other nodes: over their cluster services. The witness's voter runs on one node at a time; whoever
-//! calls it asks the node where it was last, then the others.
+//! Raft's transport. The witness's voter runs on one node at a time, so a call tries the node that had it last, and then the others.
 
 use super::witness_voter::WitnessVoter;
 use bytes::Bytes;
@@ -11,7 +10,6 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The witness's voter, while it runs in this process.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct WitnessSlot(Arc<Mutex<Option<WitnessVoter>>>);
 
@@ -27,9 +25,7 @@ impl WitnessSlot {
 
 #[derive(Debug)]
 pub(crate) struct Net {
-    /// The voter that calls.
     me: VoterId,
-    /// The node on which it runs.
     node: NodeId,
     peers: Peers,
     witness: WitnessSlot,
@@ -57,7 +53,6 @@ fn failed(error: NetError) -> CallError {
     }
 }
 
-/// The reverse of [`kind`].
 pub(crate) fn rpc_of(kind: RaftKind) -> Rpc {
     match kind {
         RaftKind::Append => Rpc::Append,

@@ -1,13 +1,10 @@
-//! The witness's voter in this process, of either kind, and when it may lead.
+//! The voter of a disk witness or a witness node.
 //!
-//! **A new witness does not vote before it knows that it is the witness.** It begins empty under the voter number that every
-//! witness has. While its own copy of the database does not name it (the LUN's identity, or this machine's certificate), it
-//! takes the log and refuses to vote: the log up to the entry that names it says that the former witness was no voter any
-//! more by then, see `Engine::give`.
+//! **A new witness does not vote before its own database names it.** All witnesses have the same voter number, and only the log up to that
+//! entry shows that the previous one is no voter any more. See [`super::Consensus::give`].
 //!
-//! **It leads only when nobody else can.** After a partition the witness may have entries that the one node left has not; then
-//! that node cannot be elected. So a witness that has heard no leader for [`LEADERLESS`] stands for election, gives a node
-//! that has caught up the lead, and stands back again.
+//! **It leads only if no node can.** After a partition it may have entries that the remaining node lacks. After [`LEADERLESS`] without a
+//! leader it therefore stands for election, and passes leadership to a node that has caught up.
 
 use crate::node::Db;
 use crate::node::db::Applier;
@@ -22,22 +19,20 @@ use std::time::{Duration, Instant};
 
 /// Longer than nodes take to elect one of them.
 const LEADERLESS: Duration = Duration::from_millis(WITNESS_LEADERLESS_MS);
-/// A node that answered within this time can take the lead.
+/// A node that has replied within this time can become leader.
 const ACK_AGE_MS_MAX: u64 = 1_000;
 const STEP_DOWN_LIMIT: Duration = Duration::from_secs(5);
 
-/// Does the database name this very witness?
 pub(crate) type Named = Arc<dyn Fn(&ClusterDb) -> bool + Send + Sync>;
 
-/// See the module. Clones are the same voter.
+/// Clones are the same voter.
 #[derive(Clone)]
 pub(crate) struct WitnessVoter {
     handle: Handle,
     db: Db,
     named: Named,
-    /// It was named since it runs. One that is not wanted any more votes until it is no voter.
+    /// The database has named it since it started. A witness that is removed votes until it is no voter.
     was_named: Arc<AtomicBool>,
-    /// Since when no leader is known.
     leaderless: Arc<Mutex<Option<Instant>>>,
     stepping_down: Arc<AtomicBool>,
 }
@@ -49,7 +44,6 @@ impl std::fmt::Debug for WitnessVoter {
 }
 
 impl WitnessVoter {
-    /// Starts it on its storage.
     pub(crate) async fn start(
         storage: OpenStorage,
         transport: Arc<dyn Transport>,
@@ -85,7 +79,6 @@ impl WitnessVoter {
         &self.db
     }
 
-    /// Processes a call of another voter.
     pub(crate) async fn serve(&self, rpc: Rpc, payload: &[u8]) -> Result<Vec<u8>, String> {
         if rpc == Rpc::Vote && !self.is_named() {
             return Err("this witness is new and has not been notified of its membership yet".to_owned());

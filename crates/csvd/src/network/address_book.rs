@@ -1,8 +1,7 @@
-//! Finds nodes that have changed their addresses while there is no quorum to record that (decision 071).
+//! Where the other nodes are, including those that have changed their addresses while there is no quorum (decision 071).
 //!
-//! A node learns a new address from the administrator, from a connection that comes from it, or from another node. It only adds
-//! the address to those that it dials. Each connection checks the node's key, so a wrong hint is harmless. Once there is quorum,
-//! each node records its own address ([`super::networks`]), which ends the hint.
+//! A node learns such a hint from the administrator, from an incoming connection or from another node, and also dials it. Each connection
+//! checks the key, so a wrong hint is harmless. With quorum, each node records its [own address](super::own_address), which ends the hint.
 
 use super::trust::{self, Introduced, WITNESS_NODE, is_witness_node, witness_address};
 use crate::node::{AskNode, FailureDetector, LocalNode};
@@ -67,7 +66,6 @@ impl AddressBook {
         AddressBook { node, peers, detector, hints: Hints::default(), introduced: Introduced::default() }
     }
 
-    /// Where every node is.
     pub(crate) fn addresses(&self) -> BTreeMap<NodeId, PeerAddr> {
         trust::addresses(&self.node.db.read(), &self.node.identity.members, self.node.config.cluster_port)
     }
@@ -111,7 +109,6 @@ impl AddressBook {
         }
     }
 
-    /// `csvctl cluster reconnect`.
     pub(crate) async fn reconnect(&self, addrs: Vec<IpAddr>) -> Vec<Result<String, String>> {
         let mut found = Vec::new();
         for addr in addrs {

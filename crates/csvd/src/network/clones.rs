@@ -31,11 +31,8 @@ pub(crate) struct Claim<'a> {
 }
 
 impl Claim<'_> {
-    /// Runs before the first heartbeat. `name` is the host's configured name. At the first start after a boot, the other nodes
-    /// are asked where they know this node, since a clone may have taken its place while this host was off.
-    ///
-    /// # Errors
-    /// This host must not take part.
+    /// Fails if this host must not take part. `name` is its configured name. At the first start after a boot, the other nodes are asked for
+    /// this node's addresses, because a clone may have replaced it meanwhile.
     pub(crate) async fn verify(&self, name: &str, is_first_start: bool) -> Result<()> {
         let Some(own) = self.nodes.get(&self.identity.node) else { return Ok(()) };
         let mut addrs: BTreeSet<IpAddr> = own.all().map(|addr| addr.ip()).collect();
@@ -59,7 +56,6 @@ impl Claim<'_> {
         Ok(())
     }
 
-    /// What the first node that replies says.
     async fn addresses_by_others(&self) -> Vec<IpAddr> {
         let peers = Peers::new(self.secrets.clone(), PeersOptions::default());
         peers.set(&self.nodes);

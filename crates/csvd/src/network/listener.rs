@@ -35,7 +35,7 @@ pub(crate) fn first_addr(node: &LocalNode) -> Result<SocketAddr> {
     let is_here = |addr: &IpAddr| addr.is_loopback() || here.iter().any(|net| net.addr() == *addr);
     let addr = match known.first().copied().filter(is_here) {
         Some(addr) => addr,
-        // The machine may have got another one since, or have lost one of its networks.
+        // The host may have a new address, or have lost one of its networks.
         None => match csv_node_tools::address::of_node(&node.config) {
             Ok(new) if is_here(&new) => new,
             new => known.into_iter().find(is_here).map_or(new, Ok)?,

@@ -15,8 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const PROPOSE_LIMIT: Duration = Duration::from_secs(5);
-/// The address by which the cluster knows this node is taken for gone after this time: a network service that starts anew takes it
-/// away for a moment.
+/// An address counts as lost only after this time, because a restart of the network service removes it briefly.
 const WRONG_FOR: Duration = Duration::from_secs(10);
 
 /// What to do about a lack of quorum, if this node's address has changed and the database does not have the new one.
@@ -51,7 +50,7 @@ impl AddressWatch {
         AddressWatch { node, consensus, secrets, advice, wrong_since: None, problem: None }
     }
 
-    /// Does the cluster know this node's addresses by now?
+    /// Returns whether the database has this node's addresses.
     pub(super) fn check(&mut self) -> bool {
         let Ok(here) = address::networks() else { return true };
         let (key, told, wanted, known, is_right) = {
@@ -103,7 +102,7 @@ impl AddressWatch {
         outcome.is_ok()
     }
 
-    /// This node has another address than the cluster knows.
+    /// This node's new address.
     fn moved(&mut self, here: &[IpNet]) -> Option<IpAddr> {
         let problem = match address::of_node(&self.node.config) {
             Ok(addr) if here.iter().any(|net| net.addr() == addr) => return Some(addr),
@@ -126,18 +125,16 @@ impl AddressWatch {
     }
 }
 
-/// Addresses that resources take along when they move.
 fn floating(db: &ClusterDb) -> BTreeSet<IpAddr> {
     db.resources.values().filter_map(address_of).collect()
 }
 
-/// The address of an `IPAddress` resource.
 pub(crate) fn address_of(resource: &Resource) -> Option<IpAddr> {
     let text = resource.properties.get("address").filter(|_| resource.kind == "IPAddress")?;
     text.split('/').next()?.parse().ok()
 }
 
-/// Of the addresses of this machine one in each network, the one first by which the cluster knows it.
+/// One address of this host in each network, beginning with the one by which the cluster knows it.
 fn tellable(here: &[IpNet], known: IpAddr, floating: &BTreeSet<IpAddr>) -> Vec<IpNet> {
     let mut told: Vec<IpNet> = here.iter().filter(|net| net.addr() == known).copied().collect();
     let is_a_network =

@@ -1,5 +1,4 @@
-//! Chooses the address by which data reaches each other node, by the heartbeats that arrive from it; drives
-//! [`csv_cluster::networks`].
+//! Chooses the address by which data reaches each other node, by its heartbeats; drives [`csv_cluster::networks`].
 
 use crate::node::LocalNode;
 use csv_api_client::model::{NetworkMember, NetworkStatus};
@@ -67,7 +66,7 @@ impl Routes {
         nodes.map(|node| NodeConfig { name: node.name.clone(), id: node.id, addr: addr(node) }).collect()
     }
 
-    /// Where this node takes what is moved to it from another one.
+    /// The address at which this node receives a migration.
     pub(crate) fn migration_addr(&self, from: Option<NodeId>) -> Option<IpAddr> {
         let networks = Networks::of(&self.node.db.read());
         let there = from.and_then(|from| {
@@ -80,7 +79,6 @@ impl Routes {
         }
     }
 
-    /// For `csvctl network list`.
     pub(crate) fn status(&self) -> Vec<NetworkStatus> {
         let db = self.node.db.read();
         let networks = Networks::of(&db);

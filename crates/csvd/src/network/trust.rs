@@ -1,9 +1,8 @@
-//! Who is a node: whoever has a key that the database knows. Where that is behind, or empty, also whoever this node
-//! was told of when it joined, if his number is none that the database has given.
+//! Who counts as a node: a peer whose key the database has. While that is stale or empty, so does a member that was named at the join, if
+//! the database has not assigned its number yet.
 //!
-//! A node that was away may be called by one that has joined meanwhile and leads now, and only that one's log
-//! would tell it who calls. So it asks the nodes that it does know. An evicted node has a number that is past,
-//! and is not asked about.
+//! A node that was away may be called by a leader that has joined meanwhile, and so asks the nodes that it knows. An evicted node's number
+//! was assigned, so it is not asked about.
 
 use crate::node::identity::Member;
 use csv_cluster::db::{ClusterDb, Witness};
@@ -21,28 +20,27 @@ use std::time::{Duration, Instant};
 
 const ASK_LIMIT: Duration = Duration::from_secs(2);
 
-/// Property: by which the witness node is known that has joined; see [`Peer::has`].
+/// The property with the key of the witness node that has joined; see [`Peer::has`].
 pub(crate) const CERTIFICATE: &str = "witness.certificate";
 /// The number that the witness has among nodes.
 pub(crate) const WITNESS_NODE: NodeId = NodeId(1000);
 
-/// By which the nodes are known that others have told of.
+/// The hashes of nodes' keys.
 pub(crate) type Keys = BTreeMap<NodeId, String>;
 
-/// Nodes that the database here does not know yet.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Introduced(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
     keys: Mutex<Keys>,
-    /// Who has called and is not known.
+    /// The last unknown caller.
     wanted: Mutex<Option<NodeId>>,
     asking: AtomicBool,
 }
 
 impl Introduced {
-    /// Is it a node of this cluster? `told`: as this node was told when it joined.
+    /// `told` are the members that were named when this node joined.
     pub(crate) fn knows(&self, db: &ClusterDb, told: &[Member], peer: &Peer) -> bool {
         if let Some(node) = db.nodes.get(&peer.node_id) {
             return peer.has(&node.cert_sha256);
@@ -59,8 +57,7 @@ impl Introduced {
         false
     }
 
-    /// Asks the nodes that are known, if somebody has called who is not. Returns at once. `tell` hears of it when
-    /// none of them answers.
+    /// Asks the known nodes about an unknown caller, in the background. `tell` is called if none replies.
     pub(crate) fn ask(&self, peers: &Peers, tell: impl FnOnce(String) + Send + 'static) {
         static TOLD: LazyLock<Refusals> = LazyLock::new(Refusals::default);
         if self.0.asking.load(Ordering::Acquire) {
@@ -100,14 +97,12 @@ impl Introduced {
     }
 }
 
-/// Does a node have this address?
 pub(crate) fn is_node(db: &ClusterDb, addr: IpAddr) -> bool {
     db.nodes.values().any(|node| node.addr == addr)
         || Networks::of(db).members.values().any(|nodes| nodes.values().any(|other| *other == addr))
 }
 
-/// Where every node is, by the database, and as this node was told when it joined of those that the
-/// database does not know yet.
+/// The addresses in the database, and those of the members in `told` that it does not know yet.
 pub(crate) fn addresses(db: &ClusterDb, told: &[Member], port: u16) -> BTreeMap<NodeId, PeerAddr> {
     let networks = Networks::of(db);
     let known = db.nodes.values().map(|node| {
@@ -129,13 +124,11 @@ pub(crate) fn addresses(db: &ClusterDb, told: &[Member], port: u16) -> BTreeMap<
     known
 }
 
-/// Is this connection the witness node's?
 pub(crate) fn is_witness_node(db: &ClusterDb, peer: &Peer) -> bool {
     matches!(db.quorum.witness, Witness::Node { .. })
         && db.properties.get(CERTIFICATE).is_some_and(|known| peer.has(known))
 }
 
-/// Where the witness node is, if one has joined.
 pub(crate) fn witness_address(db: &ClusterDb, port: u16) -> Option<(NodeId, PeerAddr)> {
     let Witness::Node { name, addr } = &db.quorum.witness else { return None };
     let key_sha256 = db.properties.get(CERTIFICATE)?.clone();

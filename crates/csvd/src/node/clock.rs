@@ -2,14 +2,12 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Milliseconds since the Unix epoch.
 pub(crate) fn unix_ms() -> u64 {
     let age = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_millis());
     u64::try_from(age).unwrap_or(u64::MAX)
 }
 
-/// Milliseconds since the machine booted, by a clock that goes on while it is suspended (`CLOCK_BOOTTIME`): the others do not
-/// wait longer for a node that stands still.
+/// Milliseconds since the boot, including suspension (`CLOCK_BOOTTIME`), because the other nodes do not wait for a suspended one.
 pub(crate) fn boot_ms() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     let (secs, nanos) = (u64::try_from(now.tv_sec).unwrap_or(0), u64::try_from(now.tv_nsec).unwrap_or(0));

@@ -1,19 +1,15 @@
-//! When a majority was last known to be on this node's side.
+//! When this node last had quorum.
 //!
-//! That this node hears a leader says nothing: the leader goes on sending when it has lost its majority, and it may
-//! have given up a node that it does not hear. So a leader knows of its majority by its own acknowledgements, and
-//! everybody else goes by what a leader with a majority says of him in its heartbeats ([`csv_cluster::contact`]).
+//! A leader's heartbeat proves nothing: it may have lost quorum, or have declared this node down. So a leader relies on its own
+//! acknowledgements, and other nodes on what a leader with quorum reports about them ([`csv_cluster::contact`]).
 //!
-//! A node that **stood still** (suspended, frozen) finds acknowledgements of before when it wakes up, and Raft's own
-//! clocks have stood still with the machine. So from then on nothing counts but what was asked after it woke: a
-//! command of its own that has come back with the log. Until then the last contact is the one of before, and it is
-//! cut off when that is too old, which it is at once after a long sleep.
+//! A node that has **stalled** finds old acknowledgements, and Raft's clocks have stalled with it. No contact counts then until a command
+//! that it proposed afterwards has come back with the log. After a long stall it therefore fences itself immediately.
 
 use csv_cluster::contact::Standing;
 use csv_net::Beat;
 use csv_raft::{Metrics, Role};
 
-/// What leaders have said.
 #[derive(Debug, Default)]
 pub(crate) struct Confirmed {
     standing: Option<Standing>,
@@ -31,8 +27,7 @@ impl Confirmed {
         }
     }
 
-    /// When the majority last counted on a node in that incarnation, in milliseconds since this machine booted, as
-    /// far as can be said now. `None`: nothing can.
+    /// When a quorum last counted on this incarnation, in milliseconds since the boot.
     pub(crate) fn contact_ms(&self, metrics: &Metrics, incarnation: u64, now_ms: u64) -> Option<u64> {
         let applied = metrics.applied.unwrap_or(0);
         let told_ms = self.standing.and_then(|standing| standing.contact_ms(incarnation, applied));
@@ -42,12 +37,11 @@ impl Confirmed {
     }
 }
 
-/// Has this node stood still, and does it not know yet what has become of it?
+/// A stall after which quorum has not been confirmed yet.
 #[derive(Debug, Default)]
 pub(crate) struct Slept {
-    /// Of the last sleep; greater than any before.
+    /// Of the last stall; greater than any before.
     mark: Option<u64>,
-    /// Somebody asks.
     asking: bool,
 }
 
@@ -56,19 +50,19 @@ impl Slept {
         self.mark = Some(mark);
     }
 
-    /// Nothing that the clocks of Raft say counts.
+    /// Raft's clocks must not be trusted meanwhile.
     pub(crate) fn is_unconfirmed(&self) -> bool {
         self.mark.is_some()
     }
 
-    /// The sleep after which the majority has to be asked; only one asks at a time.
+    /// The mark to send. Only one is in flight at a time.
     pub(crate) fn next_to_ask(&mut self) -> Option<u64> {
         let mark = self.mark.filter(|_| !self.asking)?;
         self.asking = true;
         Some(mark)
     }
 
-    /// The answer is there, or it failed. Is that sleep over? One that came meanwhile is not.
+    /// Returns whether the stall is over. It is not if another one has followed.
     pub(crate) fn asked(&mut self, mark: u64, confirmed: bool) -> bool {
         self.asking = false;
         let over = confirmed && self.mark == Some(mark);
@@ -79,7 +73,7 @@ impl Slept {
     }
 }
 
-/// Does the leader of which `own` knows have its quorum, as far as the voters of this process can tell?
+/// Whether the leader that `own` knows has quorum, as far as the voters in this process can tell.
 pub(crate) fn vouches(own: &Metrics, witness: Option<&Metrics>) -> bool {
     let leads = |metrics: &Metrics| metrics.role == csv_raft::Role::Leader && metrics.has_quorum();
     leads(own)

@@ -1,8 +1,5 @@
-//! The replicated state machine on this node: the cluster database behind a lock, and word of each change.
-//!
-//! Raft applies from one thread; everybody else reads. A log entry that cannot be decoded comes from a newer csvd:
-//! this one must not go on, since it would differ from the others from then on, so it says so and panics, which
-//! stops the instance.
+//! This node's copy of the database. Only Raft changes it. An entry that cannot be decoded comes from a newer csvd, and stops the voter by
+//! a panic, because this copy would diverge.
 
 use csv_cluster::db::{ClusterDb, Envelope, encode_answer};
 use csv_raft::StateMachine;
@@ -12,7 +9,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The database as everybody on this node reads it.
 #[derive(Debug, Clone)]
 pub(crate) struct Db {
     inner: Arc<RwLock<ClusterDb>>,
@@ -26,15 +22,11 @@ impl Db {
         Db { inner: Arc::default(), version: watch::Sender::new(0), last_command: Arc::default() }
     }
 
-    /// For reading; hold it briefly, the log waits.
-    ///
-    /// Whoever reads already may read again, also through what he calls, and while he holds another lock. With an ordinary `read` he
-    /// would wait for a command that waits for him, and all of csvd with them.
+    /// Hold it briefly, because the log waits. It is recursive: an ordinary second `read` would deadlock with a waiting command.
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, ClusterDb> {
         self.inner.read_recursive()
     }
 
-    /// For waiting until something changes.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
     }
@@ -59,7 +51,6 @@ impl Db {
     }
 }
 
-/// What Raft drives.
 #[derive(Debug)]
 pub(crate) struct Applier(pub(crate) Db);
 

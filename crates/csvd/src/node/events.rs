@@ -1,9 +1,6 @@
-//! Event log of the node: what csvd and its csvfs processes decided or saw.
+//! The node's event log: a bounded ring in memory, and JSON lines in `<state_dir>/events.jsonl`, which is rotated once.
 //!
-//! A bounded ring in memory and JSON lines in `<state_dir>/events.jsonl`; the file moves to `events.jsonl.1` when
-//! it reaches its limit, so at most twice the limit is on disk. Numbers go on growing over restarts because the
-//! ring is filled from the files at start. If the file cannot be written, the event stays in memory and the
-//! failure is logged: events never stop the daemon, nor does a slow disk ([`csv_sys::events`]).
+//! The ring is filled from the files at the start, so numbers keep growing. A failed or slow disk never stops csvd ([`csv_sys::events`]).
 
 use super::unix_ms;
 use csv_cluster::db::{EventKind, NewEvent};
@@ -18,9 +15,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Events kept in memory and given out.
 const EVENTS_MAX: usize = 4096;
-/// Size at which the file is moved away.
+/// The size at which the file is rotated.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// For the last events to reach the file.
@@ -71,7 +67,7 @@ struct EventLog {
 }
 
 impl EventLog {
-    /// Opens the log in `state_dir` and reads back what is there. Lines that are not events are skipped.
+    /// Reads the existing files, and skips lines that are not events.
     fn open(state_dir: &Path, node: NodeId) -> EventLog {
         let path = state_dir.join("events.jsonl");
         let file = EventFile::open(&path, FILE_BYTES_MAX);
@@ -109,7 +105,6 @@ impl EventLog {
         self.ring.push_back(event);
     }
 
-    /// An event of csvd itself.
     fn add(&mut self, volume: &str, kind: &str, message: String) {
         tracing::info!(volume, kind, "{}", csv_types::input::one_line(&message));
         let event = Event {
@@ -123,7 +118,7 @@ impl EventLog {
         self.append(event);
     }
 
-    /// Events of a csvfs, renumbered. `dedupe`: the csvfs may have told them to an earlier csvd.
+    /// Renumbers the events of a csvfs. `dedupe`: an earlier csvd may have imported them.
     fn import(&mut self, events: Vec<Event>, dedupe: bool) {
         for event in events {
             let known = |e: &Event| Event { seq: event.seq, ..e.clone() } == event;

@@ -6,7 +6,6 @@ use csv_types::admin::Event;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Events in one command.
 const BATCH: usize = 32;
 const PROPOSE_LIMIT: Duration = Duration::from_secs(3);
 
@@ -39,15 +38,14 @@ fn kind_of(local: &str) -> Option<EventKind> {
     })
 }
 
-/// Events that a program can cause with every I/O, or a stranger with every request.
+/// Events that an application can cause with every I/O, or a stranger with every request.
 const REPEATED: [&str; 6] = ["io-error", "lun-error", "data-lost", "lock-lost", "refused", "sign-in-refused"];
-/// Of these the cluster is given one per kind and volume in this time, in milliseconds.
+/// Of these, one per kind and volume is forwarded in this time.
 const REPEAT_MS: u64 = 60_000;
 
-/// How far the cluster knows this node's events.
+/// Which events the cluster has.
 #[derive(Debug, Clone, Default)]
 struct Forwarded {
-    /// Number of the last one.
     last: u64,
     repeats: Repeats,
 }
@@ -64,7 +62,6 @@ struct Repeat {
 }
 
 impl Repeats {
-    /// Is this event given to the cluster?
     fn pass(&mut self, event: &Event) -> bool {
         if !REPEATED.contains(&event.kind.as_str()) {
             return true;
@@ -80,7 +77,7 @@ impl Repeats {
         true
     }
 
-    /// The sums that are due: each with the last event that was held back.
+    /// The summaries that are due, each with the last event that was held back.
     fn due(&mut self, now_unix_ms: u64) -> Vec<Event> {
         // A clock that was set back must hold nothing back for ever.
         let is_over = |repeat: &Repeat| now_unix_ms.abs_diff(repeat.passed_unix_ms) >= REPEAT_MS;
@@ -127,7 +124,7 @@ impl EventForwarder {
         EventForwarder { node, proposer, forwarded }
     }
 
-    /// Gives new events to the cluster. What cannot be given now is given the next time.
+    /// What cannot be forwarded now is repeated by the next call.
     pub(crate) async fn forward(&self) {
         if self.node.quorum.cut_off().is_some() {
             return;
@@ -153,7 +150,7 @@ impl EventForwarder {
         }
     }
 
-    /// False when the cluster does not take them now.
+    /// Returns false if the proposal fails.
     async fn add_events(&self, events: Vec<Option<NewEvent>>) -> bool {
         // An earlier attempt that timed out may have been committed since.
         let is_new = |new: &NewEvent| {

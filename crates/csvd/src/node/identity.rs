@@ -1,5 +1,4 @@
-//! Who this machine is in which cluster: `<state_dir>/cluster/identity.json`, written when it creates or joins a cluster
-//! and removed when it leaves. Without it csvd waits for either. Beside it lies the Raft storage.
+//! Which node of which cluster this host is: `<state_dir>/cluster/identity.json`, next to the Raft storage.
 
 use anyhow::{Context, Result};
 use csv_types::NodeId;
@@ -10,39 +9,35 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
-/// See the module.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) cluster_id: Uuid,
     pub(crate) cluster_name: String,
     pub(crate) node: NodeId,
     pub(crate) name: String,
-    /// Where the others were when this was written: until this node has the database itself.
+    /// The other nodes at the time of the join, for use until this node has the database.
     pub(crate) members: Vec<Member>,
 }
 
-/// Another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub(crate) node: NodeId,
     pub(crate) name: String,
     pub(crate) addr: SocketAddr,
-    /// By which the cluster knows it. Early releases did not note it.
+    /// Missing in the files of early releases.
     #[serde(default)]
     pub(crate) key_sha256: String,
 }
 
-/// Directory of everything about the cluster.
 pub(crate) fn dir(state_dir: &Path) -> PathBuf {
     state_dir.join("cluster")
 }
 
-/// Directory of the Raft storage.
 pub(crate) fn raft_dir(state_dir: &Path) -> PathBuf {
     dir(state_dir).join("raft")
 }
 
-/// What directories begin with that were put aside.
+/// The prefix of directories that were moved aside.
 const ASIDE: &str = "cluster.old-";
 const FILE: &str = "identity.json";
 
@@ -51,7 +46,6 @@ fn path(state_dir: &Path) -> PathBuf {
 }
 
 impl Identity {
-    /// As a cluster has granted it.
     pub(crate) fn granted(grant: &csv_net::JoinGrant, name: &str) -> Identity {
         let members = grant.members.iter();
         Identity {
@@ -70,7 +64,6 @@ impl Identity {
         }
     }
 
-    /// What is written, if anything.
     pub(crate) fn load(state_dir: &Path) -> Result<Option<Identity>> {
         let path = path(state_dir);
         let text = match fs::read_to_string(&path) {
@@ -84,7 +77,7 @@ impl Identity {
         Ok(Some(identity))
     }
 
-    /// Writes it, durable when this returns.
+    /// Durable when it returns.
     pub(crate) fn save(&self, state_dir: &Path) -> Result<()> {
         let dir = dir(state_dir);
         DirBuilder::new()
@@ -102,8 +95,7 @@ impl Identity {
     }
 }
 
-/// Forgets the cluster: identity and database go aside, under a name that tells when, and are never used again by
-/// themselves.
+/// Moves the identity and the database aside. They are never used again automatically.
 pub(crate) fn set_aside(state_dir: &Path, unix_ms: u64) -> Result<Option<PathBuf>> {
     let dir = dir(state_dir);
     if !dir.exists() {
@@ -116,7 +108,7 @@ pub(crate) fn set_aside(state_dir: &Path, unix_ms: u64) -> Result<Option<PathBuf
     Ok(Some(aside))
 }
 
-/// Removes what was put aside of a cluster's databases: they hold passwords, and what resources are told.
+/// Deletes the cluster's databases that were moved aside, because they hold passwords and resource properties.
 pub(crate) fn wipe(state_dir: &Path, cluster_id: Uuid) -> Result<()> {
     let failed = || format!("the cluster database was not removed from this host: {}", state_dir.display());
     let is_of_it = |dir: &Path| {
@@ -127,7 +119,7 @@ pub(crate) fn wipe(state_dir: &Path, cluster_id: Uuid) -> Result<()> {
         let entry = entry.with_context(failed)?;
         let is_aside = entry.file_name().to_string_lossy().starts_with(ASIDE);
         if is_aside && is_of_it(&entry.path()) {
-            // What tells whose it is goes last: after a crash the rest is found again.
+            // The identity goes last, so that the rest is found again after a crash.
             remove(&entry.path().join("raft")).and_then(|()| remove(&entry.path())).with_context(failed)?;
         }
     }

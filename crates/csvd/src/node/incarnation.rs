@@ -1,6 +1,5 @@
-//! This node's incarnation: a number that grows with each life of the node. Taking a new one is a promise that nothing of
-//! the former life can write a LUN any more (see `csv_cluster::db::node`). It is kept in `<run_dir>`, which is lost at
-//! boot, so that a csvd that starts again and finds its csvfs processes running goes on in the same life.
+//! This node's incarnation. Taking a new one promises that no I/O of the previous one can still reach a LUN (`csv_cluster::db::node`). It
+//! is kept in `<run_dir>`, so it survives a restart of csvd but not a boot.
 
 use super::unix_ms;
 use anyhow::{Context, Result};
@@ -10,7 +9,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 const FILE: &str = "incarnation";
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct Incarnation {
     path: PathBuf,
@@ -36,7 +34,6 @@ impl Incarnation {
         run_dir.join(FILE).exists()
     }
 
-    /// The number.
     pub(crate) fn get(&self) -> u64 {
         self.number.load(Ordering::Acquire)
     }
@@ -58,7 +55,7 @@ impl Incarnation {
             .with_context(|| format!("cannot write {}", self.path.display()))
     }
 
-    /// A new life, later than `known`. Only when nothing of the former one is left. `None` after [`Incarnation::make_last`].
+    /// Takes a number above `known`. Nothing of the previous incarnation may be left. `None` after [`Incarnation::make_last`].
     pub(crate) fn renew(&self, known: u64) -> Result<Option<u64>> {
         if self.is_last.load(Ordering::Acquire) {
             return Ok(None);

@@ -40,8 +40,7 @@ use std::time::Duration;
 /// Notifies a part that the caller does not know.
 pub(crate) type Callback = Arc<dyn Fn() + Send + Sync>;
 
-/// This node, for reading: its settings, its copy of the database, and whether it may act. A part can change nothing through it,
-/// except to add events.
+/// This node's settings, its copy of the database, and whether it may act. A part can change nothing through it, except to add events.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalNode {
     pub(crate) config: Arc<LocalConfig>,
@@ -94,12 +93,10 @@ impl LocalNode {
         self.incarnation.get()
     }
 
-    /// This node.
     pub(crate) fn me(&self) -> NodeId {
         self.identity.node
     }
 
-    /// A local event, for this node's log.
     pub(crate) fn event(&self, subject: &str, kind: &str, message: String) {
         self.events.add(subject, kind, message);
     }
@@ -108,7 +105,7 @@ impl LocalNode {
         self.stopping.load(Ordering::Acquire)
     }
 
-    /// Is this node up, in the incarnation that it has now?
+    /// Whether this node is up in its present incarnation.
     pub(crate) fn is_up(&self) -> bool {
         let incarnation = self.incarnation();
         let db = self.db.read();
@@ -125,7 +122,7 @@ impl LocalNode {
         db.volumes.values().filter_map(of).collect()
     }
 
-    /// After how long without a majority this node stops.
+    /// How long this node continues without quorum.
     pub(crate) fn contact_limit(&self) -> Duration {
         Duration::from_millis(Timers::of(&self.db.read()).self_fence_ms)
     }
@@ -135,7 +132,6 @@ impl LocalNode {
         self.quorum.has_contact_within(u64::try_from(self.contact_limit().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Where this node is to be reached.
     pub(crate) fn own_addresses(&self, db: &ClusterDb) -> Vec<IpAddr> {
         Networks::of(db).addresses(self.me())
     }

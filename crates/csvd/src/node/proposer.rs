@@ -14,10 +14,10 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// For a mark to be committed, and again for it to be applied here.
 const MARK_LIMIT: Duration = Duration::from_secs(3);
 
-/// Why a command was not carried out, or may not have been.
+/// Why a command was not applied, or may not have been.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Failed {
-    /// The database says no; nothing happened.
+    /// Nothing happened.
     #[error("{0}")]
     Refused(Refused),
     /// It may have happened.
@@ -25,7 +25,7 @@ pub(crate) enum Failed {
         "it is not known whether the request was applied: {0}; check with `csvctl cluster status` and retry if necessary"
     )]
     Unknown(String),
-    /// Nobody could be asked; nothing happened.
+    /// Nothing happened.
     #[error("{0}")]
     NoLeader(String),
 }
@@ -65,7 +65,7 @@ impl Proposer {
         self.node.runtime.block_on(self.propose(command, limit))
     }
 
-    /// A number that is greater than all that were given before, in this csvd and in earlier ones.
+    /// A number above all earlier ones, including those of previous csvd processes.
     pub(crate) fn next_mark(&self) -> u64 {
         // A wall clock may have been set back since.
         let known = self.node.db.read().properties.get(&mark_key(self.node.me())).map_or(0, |at| mark_of(at));
@@ -75,8 +75,7 @@ impl Proposer {
         (before + 1).max(least)
     }
 
-    /// As [`Proposer::propose`], for a command that nobody would give again.
-    /// The command is repeated while its outcome is unknown, because the lead may change meanwhile.
+    /// Repeats the command while its outcome is unknown, as after a change of leader. For commands that no loop would repeat.
     pub(crate) async fn insist(&self, command: Command, limit: Duration) -> Result<Applied, Failed> {
         repeat_while_unknown(limit, |left| self.propose(command.clone(), left)).await
     }
@@ -85,7 +84,7 @@ impl Proposer {
         self.comes_back_as(&format!("awake.{}", self.node.me().0), mark).await
     }
 
-    /// Asks the majority something, and waits until its answer is here: everything that was decided before is known then.
+    /// Returns true once this node has applied everything that was committed before the call.
     pub(crate) async fn catch_up(&self) -> bool {
         self.comes_back_as(&format!("groups.{}", self.node.me().0), self.next_mark()).await
     }
@@ -105,7 +104,7 @@ pub(crate) fn mark_key(node: NodeId) -> String {
     format!("registered.{}", node.0)
 }
 
-/// What such a property says: incarnation and mark; the order is that of their giving.
+/// The mark in such a property, which follows the incarnation.
 pub(crate) fn mark_of(value: &str) -> u64 {
     value.split_whitespace().nth(1).and_then(|mark| mark.parse().ok()).unwrap_or(0)
 }

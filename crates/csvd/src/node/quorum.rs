@@ -32,7 +32,7 @@ struct State {
 }
 
 impl QuorumWatch {
-    /// Milliseconds since the engine was started, including any suspension of the host.
+    /// Milliseconds since the node was started, including any suspension of the host.
     pub(crate) fn now_ms(&self) -> u64 {
         self.clock.boot_ms().saturating_sub(self.started_ms)
     }

@@ -63,7 +63,6 @@ impl Reports {
         self.wanted.lock().remove(&by)
     }
 
-    /// Sets the report for the next heartbeats.
     pub(crate) fn set_own(&self, report: NodeReport) {
         let mut own = self.own.lock();
         let is_news = own.number == 0 || !own.report.differs_in_details_only(&report);
