@@ -1,5 +1,4 @@
-//! This node's part in the reservations of a volume's LUN. A LUN without reservations has none of it: fencing then means
-//! to wait until the lease of whoever is to be fenced is over.
+//! This node's use of the reservations of a volume's LUN. On a LUN without them, a fence is a wait for the victim's lease.
 
 use anyhow::{Context, Result};
 use csv_cluster::agent::Outcome;
@@ -27,7 +26,7 @@ enum LunFencing {
     Leases,
 }
 
-/// Looks what the LUN can do, by the paths that it has now.
+/// Finds out what the LUN supports, on its present paths.
 pub(crate) fn open(device: &Path) -> Result<Box<dyn Fencing>> {
     match Reservations::open(device) {
         Ok(reservations) => Ok(Box::new(LunFencing::Reservations(reservations))),
@@ -35,7 +34,7 @@ pub(crate) fn open(device: &Path) -> Result<Box<dyn Fencing>> {
             tracing::warn!(device = %device.display(), %error, "no reservations");
             Ok(Box::new(LunFencing::Leases))
         }
-        // It may have them: to go on without would be to write without a key.
+        // It may have reservations, and continuing would mean writing without a key.
         Err(error) => Err(error).context("cannot read the LUN's reservations"),
     }
 }
@@ -119,9 +118,8 @@ impl Fencing for LunFencing {
     }
 }
 
-/// Linux's own target notes once per node and LUN that somebody is registered, and forgets it when any registration of that
-/// node is taken away, be it that of a session from before a restart. Then a new key in place of the present one changes
-/// nothing; a registration that is made anew does. Not where the key holds the reservation, which would go with it.
+/// Linux's target keeps one flag per node and LUN, and clears it when any registration of that node is removed, even an old session's. Only
+/// a new registration sets it again; replacing the key does not. A key that holds the reservation stays, or that would end with it.
 fn unregister_older(reservations: &Reservations, older: impl Fn(u64) -> bool) -> Result<()> {
     let keys = match reservations.read_keys() {
         Ok(keys) => keys.keys,

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 /// The volumes on this node, as the watchers need them.
 pub(crate) trait VolumeDevices: Send + Sync {
-    /// The device of each volume that has one.
     fn devices(&self) -> BTreeMap<String, PathBuf>;
 }
 

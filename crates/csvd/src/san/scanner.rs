@@ -1,8 +1,7 @@
-//! Looking for LUNs by their labels. A disk that does not answer must hold nobody: each is read in a thread of its own, which
-//! is waited for only so long, and a disk whose thread still hangs is not asked again.
+//! Finds LUNs by their labels. Each disk is read in its own thread, with a time limit, and one that still hangs is not read again.
 //!
-//! Several disks may carry one label: paths of one LUN, and copies that the storage made of it. Of these the one counts on which the
-//! owners' signs of life have come furthest. A copy that is there alone is found out later ([`crate::engine::copies`]).
+//! The paths of a LUN and the array's copies of it have the same label, and the disk with the latest disk heartbeat counts. A copy that is
+//! alone is detected later, by the volume's agent.
 
 use super::multipath;
 use csv_lun::{Lun, LunOptions};
@@ -16,28 +15,25 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-/// For all disks together.
 const LOOK_LIMIT: Duration = Duration::from_secs(5);
-/// Disks are read again after so long when no disk has come or gone: one that could not be read may be by now.
+/// Between scans while no disk comes or goes. One that was unreadable may have recovered.
 const AGAIN_EVERY: Duration = Duration::from_secs(30);
 
-/// Between two looks at one LUN by several paths its owner gives not more signs of life than these.
+/// The most that the disk heartbeat advances between the reads of a LUN's paths.
 const BEATS_APART: u64 = 10;
 
-/// Answers of disks: whose label they carry, if any, and how far its owners have come. Whoever did not answer is missing.
+/// The volume and the disk heartbeat of each disk that has responded.
 type Answers = BTreeMap<PathBuf, Option<(VolumeId, LifeSign)>>;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct LunScanner {
     asked: Arc<Mutex<BTreeSet<PathBuf>>>,
-    /// The disks there were at the last look, and when that was.
+    /// The disks at the last scan, and its time.
     last: Mutex<Option<(Vec<PathBuf>, Instant)>>,
 }
 
 impl LunScanner {
-    /// Where these volumes' LUNs are, as the administrator says or by their labels. Takes up to [`LOOK_LIMIT`], and what multipath
-    /// needs for a path that is alone.
+    /// The devices of these volumes, from the configuration or by their labels. Takes up to [`LOOK_LIMIT`], plus a call of multipath.
     pub(crate) fn find(
         &self,
         local: &LocalConfig,
@@ -66,7 +62,7 @@ impl LunScanner {
         found
     }
 
-    /// Is it worth the while to look again?
+    /// Whether another scan could find more.
     pub(crate) fn is_due(&self, local: &LocalConfig) -> bool {
         local.scan_luns
             && self
@@ -76,18 +72,17 @@ impl LunScanner {
                 .is_none_or(|(then, at)| at.elapsed() >= AGAIN_EVERY || *then != disks())
     }
 
-    /// Does this device carry the label of that volume? False also when it does not answer.
+    /// Whether the device responds, and has this volume's label.
     pub(crate) fn carries(&self, device: &Path, id: VolumeId) -> bool {
         self.carries_within(device, id, LOOK_LIMIT)
     }
 
-    /// As [`LunScanner::carries`], with another time limit.
     pub(crate) fn carries_within(&self, device: &Path, id: VolumeId, limit: Duration) -> bool {
         let answers = self.ask(&[device.to_owned()], limit, label_of);
         answers.get(device).is_some_and(|found| carries(*found, id))
     }
 
-    /// Sends a disk something to answer, and waits for nothing. One that has not answered the last time is left alone.
+    /// Starts a read of the disk, unless the previous one still hangs, and does not wait for it.
     pub(crate) fn touch(&self, disk: &Path) {
         self.ask(&[disk.to_owned()], Duration::ZERO, label_of);
     }
@@ -108,7 +103,7 @@ impl LunScanner {
             let started = thread.spawn(move || {
                 let found = read(&its_disk);
                 asked.lock().remove(&its_disk);
-                // Nobody waits any more when it took too long.
+                // The caller may have timed out.
                 let _told = tell.send((its_disk, found));
             });
             if let Err(error) = started {
@@ -118,7 +113,7 @@ impl LunScanner {
         }
         drop(tell);
         let mut all = Answers::new();
-        // Ends when every thread has told.
+        // Ends when every thread has replied.
         while let Ok((disk, found)) = answers.recv_timeout(deadline.saturating_duration_since(Instant::now()))
         {
             all.insert(disk, found);
@@ -138,7 +133,7 @@ fn may_be_shared(disk: &str) -> bool {
     !["loop", "ram", "sr", "zram", "fd"].iter().any(|prefix| disk.starts_with(prefix))
 }
 
-/// Disks that may be LUNs; multipath devices before their paths. Without those that something else is about to take, by udev.
+/// The disks that may be LUNs and that udev has released, with multipath devices before their paths.
 fn disks() -> Vec<PathBuf> {
     let mut disks = shareable_disks().unwrap_or_default();
     disks.retain(|disk| is_settled(disk));
@@ -146,13 +141,12 @@ fn disks() -> Vec<PathBuf> {
     disks.into_iter().map(|disk| Path::new("/dev").join(disk)).collect()
 }
 
-/// Has udev looked at the disk, and nobody claimed it? At boot a path is there before its multipath device.
+/// Whether udev has seen the disk, and nothing claims it. At boot a path appears before its multipath device.
 fn is_settled(disk: &str) -> bool {
     !Path::new("/run/udev/control").exists() || known_to_udev(disk).is_some_and(|known| is_free(&known))
 }
 
-/// Has udev read a LUN again if it does not know its label: another node may have made the volume since it looked last. Until then
-/// the LUN is offered as empty (packaging/69-csvfs.rules).
+/// Has udev reread a LUN that another node has labelled since, or it would be offered as empty (packaging/69-csvfs.rules).
 fn show_to_udev(device: &Path) {
     let Some(disk) = device.file_name().and_then(OsStr::to_str) else { return };
     if known_to_udev(disk).is_some_and(|known| !known.lines().any(|line| line == "E:UDISKS_IGNORE=1"))
@@ -162,7 +156,6 @@ fn show_to_udev(device: &Path) {
     }
 }
 
-/// What udev has noted of a disk, if it has looked at it.
 fn known_to_udev(disk: &str) -> Option<String> {
     let number = fs::read_to_string(Path::new("/sys/block").join(disk).join("dev")).ok()?;
     fs::read_to_string(format!("/run/udev/data/b{}", number.trim())).ok()
@@ -177,8 +170,7 @@ fn carries(found: Option<(VolumeId, LifeSign)>, id: VolumeId) -> bool {
     found.is_some_and(|(volume, _)| volume == id)
 }
 
-/// The first of these that carries the label and is no copy. A path is not taken for as long as a multipath device, which it may
-/// belong to, has not answered.
+/// The first disk with the label that is no copy. A path is not chosen while a multipath device has not responded.
 fn pick(disks: &[PathBuf], answers: &Answers, id: VolumeId) -> Option<PathBuf> {
     let multipath =
         |disk: &Path| disk.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"dm-"));
@@ -192,19 +184,19 @@ fn pick(disks: &[PathBuf], answers: &Answers, id: VolumeId) -> Option<PathBuf> {
     (multipath(found) || !open).then(|| found.clone())
 }
 
-/// Names of the disks on which a device stands, as one of multipath does on its paths. A disk stands on none.
+/// The paths of a multipath device. A plain disk has none.
 pub(crate) fn disks_below(device: &OsStr) -> Vec<String> {
     let below = fs::read_dir(Path::new("/sys/class/block").join(device).join("slaves"));
     let names = below.into_iter().flatten().flatten();
     names.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
-/// How far the owners had come on this disk, if it carries a label.
+/// The disk heartbeat, if the device has a label.
 pub(crate) fn sign_of(device: &Path) -> Option<LifeSign> {
     label_of(device).map(|(_volume, sign)| sign)
 }
 
-/// Reading alone: a disk that was open for writing is looked at by udev when it is closed.
+/// Read-only, because udev rescans a disk that was open for writing.
 fn label_of(device: &Path) -> Option<(VolumeId, LifeSign)> {
     let lun = Lun::open(device, LunOptions { read_only: true, ..LunOptions::default() }).ok()?;
     csv_lun::label::read_sign(&lun).ok()?.map(|(label, sign)| (label.volume_id, sign))

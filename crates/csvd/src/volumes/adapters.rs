@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Orders take as long as journals and dirty pages do.
+/// A command may have to replay a journal or write dirty pages.
 const ORDER_LIMIT: Duration = Duration::from_secs(60);
 
 pub(crate) struct LocalCsvfs {

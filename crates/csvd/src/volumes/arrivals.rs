@@ -1,9 +1,7 @@
-//! LUNs that appear after a volume was started without them: a disk that was connected later, a path that was mended, multipath that
-//! needed long at boot.
+//! LUNs that appear after their volume has started: a disk that was connected later, a repaired path, or a slow multipath at boot.
 //!
-//! csvfs works with the LUN that it finds at its start, and registers before. So a csvfs that found none is ended in good order, and
-//! the next one goes on with what programs have open (decision 035), under an agent that knows the LUN. It cannot be the
-//! coordinator, and everybody else goes on.
+//! csvfs uses the LUN that it finds at its start. So one without a LUN, which cannot be the coordinator, is replaced gracefully under a new
+//! agent, and open files survive (decision 035).
 
 use super::reconcile::Reconciler;
 use super::{LocalVolume, copies};
@@ -16,14 +14,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Between looks.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// A csvfs that finds no LUN although there is one is not started anew more often than this.
+/// Limits the restarts of a csvfs that finds no LUN although there is one.
 const RESTART_EVERY: Duration = Duration::from_secs(60);
-/// For csvfs to write back what it holds before it ends.
+/// For csvfs to write its data back before it exits.
 const RENEW_LIMIT: Duration = Duration::from_secs(30);
 
-/// What was looked at, and done, when.
 #[derive(Debug, Default)]
 pub(crate) struct Arrivals(Mutex<Past>);
 
@@ -47,14 +43,13 @@ impl Past {
     }
 }
 
-/// Was csvfs started where its LUN should be, and found none?
+/// Whether csvfs runs and has found no LUN.
 fn found_none(report: &VolumeReport) -> bool {
     report.csvfs && report.path == PathState::None
 }
 
 impl Reconciler {
-    /// Looks for what is missing. Names the volumes whose LUN is there now: their agents have ended, and have to be started anew.
-    /// Blocks for as long as LUNs and csvfs need.
+    /// Returns the volumes whose LUN has appeared. Their agents have ended, and must be restarted. Blocks.
     pub(crate) fn look_again(&self, wanted: &BTreeMap<String, VolumeId>) -> BTreeSet<String> {
         if self.node.quorum.is_starting()
             || self.node.quorum.cut_off().is_some()
@@ -108,7 +103,7 @@ impl Reconciler {
         arrived
     }
 
-    /// True when the agent has ended, and its csvfs ends or has.
+    /// Returns whether the agent has ended.
     fn use_now(&self, local: &LocalVolume, device: &Path) -> bool {
         let name = &local.name;
         {

@@ -1,14 +1,11 @@
-//! Is a disk the LUN of its volume, or a copy of it?
+//! Tells a volume's LUN from a snapshot or clone of it, which has the same label. A node that used a copy would read old data and lose its
+//! writes. The owner's disk heartbeat advances only on the LUN, so before a registration it is compared with:
 //!
-//! A snapshot or a clone that the storage made carries the same label, and a node that took it for the LUN would read old data and
-//! write what nobody sees. What tells them apart is the owner's sign of life: it goes on on the LUN and stands still on the copy. So
-//! whoever registers on a disk first looks whether that has come as far as the cluster knows that the volume has:
+//! * the owner's last report, which is a few seconds old;
+//! * a record in the database (`volume.<name>.sign`). The owner renews it every minute with the value of a minute ago, which has left
+//!   any volatile cache.
 //!
-//! * by the owner's last report, which is at most some seconds old;
-//! * when nobody owns the volume, by a note in the database (`volume.<name>.sign`), which the owner renews every minute. It
-//!   notes the sign of a minute ago: by now that is on the LUN, and not in a cache that a power cut empties.
-//!
-//! A copy may be younger than the report. So the disk is watched after that until it goes on, as only the LUN does.
+//! A copy may be younger than the report, so the disk is then watched until its heartbeat advances.
 
 use crate::node::{LocalNode, Reports};
 use csv_cluster::db::volume::health::{noted_sign, sign_key};
@@ -18,33 +15,30 @@ use csv_types::LifeSign;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Between notes of how far the owner has come.
 const NOTE_EVERY: Duration = Duration::from_secs(60);
 
-/// What a disk is that is not the volume's LUN.
+/// A disk that is not the volume's LUN.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WrongDisk {
-    /// What it is.
     pub(crate) what: String,
     /// How that is known, and what the administrator can do.
     pub(crate) to_do: String,
-    /// A copy: how far its owners had come.
+    /// The disk heartbeat of a copy.
     pub(crate) stands_at: Option<LifeSign>,
 }
 
-/// When the owner's sign of life is to be noted, and which.
+/// Decides when to record the owner's disk heartbeat, and which value.
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
-    /// The last look, and the sign there was then.
+    /// The last sample, and its time.
     last: Option<(Instant, LifeSign)>,
 }
 
 impl Notes {
-    /// The sign to be noted now, if one is due.
     pub(crate) fn due(&mut self, sign: LifeSign, now: Instant) -> Option<LifeSign> {
         match self.last {
             Some((_, before)) if before.epoch == sign.epoch => {}
-            // The label has the epoch since before the mount.
+            // The label has had the epoch since before the mount.
             Some(_) | None => {
                 self.last = Some((now, sign));
                 return Some(LifeSign { beat: 0, ..sign });
@@ -64,7 +58,7 @@ pub(super) fn sign_note(db: &ClusterDb, volume: &str, sign: LifeSign) -> Option<
     is_higher.then(|| db.replace_property(&sign_key(volume), Some(sign.to_string())))
 }
 
-/// The owner's name, while it has told this csvd nothing yet. It is in contact with the majority, and so it will.
+/// The name of an owner that is up, and whose report has not arrived yet.
 pub(crate) fn untold(local: &LocalNode, reports: &Reports, volume: &str) -> Option<String> {
     let (owner, name) = {
         let db = local.db.read();
@@ -75,7 +69,7 @@ pub(crate) fn untold(local: &LocalNode, reports: &Reports, volume: &str) -> Opti
     (!reports.has(owner)).then_some(name)
 }
 
-/// How far the owners of the volume have certainly come. `None`: nothing is known, as in a cluster of early releases.
+/// A disk heartbeat that the LUN has certainly reached, if one is known.
 pub(super) fn known_sign(local: &LocalNode, reports: &Reports, volume: &Volume) -> Option<LifeSign> {
     let noted = noted_sign(&local.db.read(), &volume.name);
     let owner = volume.owner.filter(|owner| *owner != local.me());
@@ -83,19 +77,17 @@ pub(super) fn known_sign(local: &LocalNode, reports: &Reports, volume: &Volume) 
     noted.max(told.filter(|sign| sign.epoch == volume.epoch))
 }
 
-/// Does nothing speak against this disk being the volume's LUN?
 pub(crate) fn is_lun(local: &LocalNode, reports: &Reports, volume: &str, device: &Path) -> bool {
     let volume = local.db.read().volumes.get(volume).cloned();
     volume.is_some_and(|volume| wrong_disk(&volume, device, known_sign(local, reports, &volume)).is_none())
 }
 
-/// What this disk is, if it is not the volume's LUN; `None` when nothing speaks against it. May take as long as the disk
-/// does.
+/// `None` if nothing shows that the device is not the volume's LUN. May block.
 pub(crate) fn wrong_disk(volume: &Volume, device: &Path, known: Option<LifeSign>) -> Option<WrongDisk> {
     let lun = Lun::open(device, LunOptions { read_only: true, ..LunOptions::default() }).ok()?;
     // A storage may show nothing to a node that is not registered.
     csv_lun::label::label_area_at(lun.capacity_bytes())?;
-    // What cannot be read is for csvfs to complain about.
+    // csvfs reports an unreadable label.
     let (disk, name) = (device.display(), &volume.name);
     let Some((label, sign)) = csv_lun::label::read_sign(&lun).ok()? else {
         let what = format!("{disk} has no volume label");

@@ -160,7 +160,6 @@ fn exchange(mount_point: &Path, link: &Path) -> Result<()> {
     Ok(exchanged?)
 }
 
-/// The mount directory of this node.
 #[derive(Debug, Default)]
 pub(crate) struct Directories {
     progress: Mutex<Progress>,

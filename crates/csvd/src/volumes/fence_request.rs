@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 const PROPOSE_LIMIT: Duration = Duration::from_secs(3);
 
-/// A coordinator wants a node fenced. Returns when the majority has decided it and it is done.
 pub(crate) async fn fence_node(
     local: &LocalNode,
     proposer: &Proposer,
@@ -18,7 +17,7 @@ pub(crate) async fn fence_node(
     limit: Duration,
 ) -> Result<()> {
     let deadline = Instant::now() + limit;
-    // The log here may be behind, since the system disk is slow, and know nothing of the key that the node has by now.
+    // This node's log may lag, and not show the node's present key.
     if !proposer.comes_back(proposer.next_mark()).await {
         bail!(
             "cannot determine the key of node {node}: a quorum is not responding, or the local log lags behind"
@@ -30,7 +29,7 @@ pub(crate) async fn fence_node(
         if volume.owner != Some(local.me()) {
             bail!("this node no longer coordinates {name}");
         }
-        // Without a key it cannot write the LUN by itself.
+        // Without a key it cannot write the LUN.
         let Some(member) = volume.members.get(&node) else { return Ok(()) };
         (volume.epoch, member.generation)
     };

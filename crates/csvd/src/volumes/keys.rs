@@ -5,20 +5,18 @@ use crate::san::multipath;
 use anyhow::Result;
 use csv_types::VolumeId;
 
-/// What becomes of a LUN's reservation when the node that holds it gives its keys back.
+/// What happens to a reservation that this node's key holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reservation {
-    /// It would end with the key, and nodes that were fenced could write again. So that key stays until the owner preempts it, and
-    /// has the reservation by the same command (decision 011).
+    /// The key stays until the owner preempts it (decision 011). Otherwise the reservation would end, and fenced nodes could write.
     Stays,
     /// There is no cluster any more.
     Ends,
 }
 
 impl Volumes {
-    /// When csvfs has ended: takes this node's keys off the LUNs. Of which volumes, and which generations. A key stays where
-    /// the file system is still mounted: what is written there must not fail. It stays on the volumes `to_fence` too, so that
-    /// another node has this one's writes aborted (decision 018).
+    /// Returns the volumes and generations whose keys were removed. A key stays where the file system is still mounted, so that its writes
+    /// succeed, and on the volumes `to_fence`, so that another node aborts this one's writes (decision 018).
     pub(crate) fn return_keys(&self, to_fence: &[String], reservation: Reservation) -> Vec<(String, u32)> {
         let mut back = Vec::new();
         for (name, generation, key) in

@@ -24,7 +24,6 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-/// A volume that runs on this node.
 pub(crate) struct LocalVolume {
     pub(crate) name: String,
     pub(crate) csvfs: Arc<Supervisor>,
@@ -57,12 +56,10 @@ impl Volumes {
         &self.directories
     }
 
-    /// All agents.
     pub(crate) fn all(&self) -> Vec<Arc<LocalVolume>> {
         self.running.lock().values().cloned().collect()
     }
 
-    /// The agent of a volume.
     pub(crate) fn find(&self, name: &str) -> Option<Arc<LocalVolume>> {
         self.running.lock().get(name).cloned()
     }
@@ -82,14 +79,13 @@ impl Volumes {
         name
     }
 
-    /// Something has changed that agents look at.
     pub(crate) fn wake_all(&self) {
         for local in self.all() {
             local.agent.wake();
         }
     }
 
-    /// Ends every csvfs, all at the same time, for good.
+    /// Stops every csvfs, concurrently and for good.
     pub(crate) fn stop_all(&self) {
         let volumes: Vec<Arc<LocalVolume>> = {
             let running = self.running.lock();
@@ -97,7 +93,7 @@ impl Volumes {
             running.values().cloned().collect()
         };
         drop(self.writing.lock());
-        // Nobody is to begin anything anew.
+        // First, so that no agent starts anything.
         for local in &volumes {
             local.agent.end();
         }

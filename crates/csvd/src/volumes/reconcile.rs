@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// For so long after the machine's start LUNs are waited for that were there before.
+/// For this long after a boot, a volume waits for its LUN if this node has had one before.
 const BOOT_MS: u64 = 120_000;
 
 pub(crate) struct Reconciler {
@@ -53,7 +53,7 @@ impl Reconciler {
         self.node.config.run_dir.join("csv.toml")
     }
 
-    /// Starts what is new in the database and ends what is gone. Blocks for as long as LUNs and agents need.
+    /// Starts the new volumes and stops the removed ones. Blocks.
     fn reconcile(&self) {
         self.volumes.directories.follow_database(&self.node);
         let (wanted, config, generation_floor) = {
@@ -119,7 +119,7 @@ impl Reconciler {
         }
         {
             let _writing = self.volumes.writing.lock();
-            // To find the LUNs may have taken long. The node may be in another cluster by now, or have another number.
+            // The scan may have taken so long that the node is in another cluster, or has another number.
             if self.volumes.closed.load(Ordering::Acquire) {
                 return;
             }
@@ -129,8 +129,7 @@ impl Reconciler {
             }
         }
         for (name, _) in &news {
-            // Under the lock that `stop_all` takes first: what is started later would find the csvfs of a next engine, and
-            // stop that.
+            // Under the lock that `stop_all` takes first. A later start would adopt and stop the csvfs of this host's next node.
             let mut running = self.volumes.running.lock();
             if self.volumes.closed.load(Ordering::Acquire) {
                 return;
@@ -148,7 +147,6 @@ impl Reconciler {
         }
     }
 
-    /// Starts the agent of a volume. `before`: what supervises its csvfs already.
     fn start(
         &self,
         name: &str,
@@ -187,10 +185,9 @@ impl Reconciler {
         Ok(volume)
     }
 
-    /// May LUNs still come? At boot paths appear one after the other, and a csvfs that was started without its LUN has to be replaced when
-    /// that comes, for which programs would wait.
+    /// Whether LUNs may still appear. Replacing a csvfs that was started without its LUN would make applications wait.
     fn is_early(&self) -> bool {
-        // The key itself is given back when a node stops in good order.
+        // The key itself is removed at a graceful stop.
         let had_a_path = || self.node.db.read().properties.contains_key(&mark_key(self.node.me()));
         self.node.config.scan_luns && boot_ms() < BOOT_MS && had_a_path()
     }
@@ -211,7 +208,6 @@ impl Reconciler {
         })
     }
 
-    /// csvfs's configuration as the database has it.
     fn render(&self, db: &ClusterDb) -> Config {
         let settings = &db.settings;
         Config {

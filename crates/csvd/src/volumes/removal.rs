@@ -1,9 +1,7 @@
-//! The LUN of a volume that was removed from the cluster is to be free for anybody: no key of this cluster stays registered there,
-//! and so no reservation either.
+//! Frees the LUN of a removed volume of this cluster's keys, and so of its reservation.
 //!
-//! Every node with a path sees to that, each as soon as its csvfs has ended, and takes the keys of all nodes away: some may be down.
-//! So it does not matter on which node the volume is removed. Keys that were given after the removal are newer
-//! (`generation_floor`) and stay, because the volume may have been added again.
+//! Every node with a path does that when its csvfs has exited, and removes the keys of all nodes, because some may be down. Keys above
+//! `generation_floor` stay, because the volume may have been added again.
 
 use super::{LocalVolume, Volumes};
 use crate::node::{AskNode, LocalNode, Proposer, Reports, new_event};
@@ -24,7 +22,7 @@ use tokio::task::JoinSet;
 
 /// The database may need an election before it takes the removal.
 const PROPOSE_LIMIT: Duration = Duration::from_secs(20);
-/// Whoever removes a volume waits so long for its LUN. csvfs of a dead LUN may take longer to end.
+/// For the LUN to be freed. The csvfs of a dead LUN may take longer to exit.
 const FREE_LIMIT: Duration = Duration::from_secs(60);
 /// How much longer a removal waits for all nodes to release the device.
 const RELEASE_LIMIT: Duration = Duration::from_secs(10);
@@ -44,7 +42,7 @@ pub(crate) struct Removal {
 }
 
 impl Removal {
-    /// Removes a volume and waits until its LUN is free. Returns what is left undone, in words for the administrator.
+    /// Removes a volume and waits until its LUN is free. Returns warnings about what is left.
     pub(crate) async fn remove_volume(&self, name: &str) -> Result<Vec<String>> {
         let (before, after) = {
             let db = self.node.db.read();
@@ -109,7 +107,7 @@ impl Removal {
         self.peers.ask(node, request, RELEASE_LIMIT).await.unwrap_or(false)
     }
 
-    /// Nodes that are up and have a device for the volume, by their last word.
+    /// The nodes that are up and have reported a device for the volume.
     fn nodes_with_path(&self, name: &str) -> BTreeSet<NodeId> {
         let up: Vec<NodeId> = {
             let db = self.node.db.read();
@@ -135,13 +133,13 @@ impl Removal {
     }
 }
 
-/// What nodes have said of the LUN since that event: the kind, who, and the text.
+/// The kind, node and text of the volume's events after that number.
 fn said_of_lun(db: &ClusterDb, name: &str, after: u64) -> Vec<(u32, NodeId, String)> {
     let of_lun = db.events.after(after).filter(|event| event.subject == name);
     of_lun.filter_map(|event| Some((event.id, event.node?, event.message.clone()))).collect()
 }
 
-/// Number of the event that says that the volume was removed last.
+/// The number of the event of the volume's last removal.
 fn removal_of(db: &ClusterDb, name: &str) -> u64 {
     let is_removal = |event: &&Event| event.id == EventKind::VolumeRemoved.id() && event.subject == name;
     db.events.ring.iter().rfind(is_removal).map_or(0, |event| event.number)
@@ -163,8 +161,7 @@ fn left_undone(said: &[(u32, NodeId, String)]) -> Option<BTreeMap<NodeId, String
     Some(failed.map(|(_, node, text)| (*node, text.clone())).collect())
 }
 
-/// The volume of this agent is gone. When its csvfs has ended, keys up to that generation are taken off its LUN, in a thread of its
-/// own: a LUN that does not answer must not hold other volumes up. `leaving` is held until this node is done with the LUN.
+/// Removes the keys up to that generation when csvfs has exited, in a thread, because the LUN may hang. Holds `leaving` until then.
 pub(super) fn leave(
     this: &LocalNode,
     proposer: &Proposer,
@@ -193,7 +190,7 @@ pub(super) fn leave(
             }
         };
         drop(leaving);
-        // Once is enough, whoever did it.
+        // One report of success is enough.
         let removal = removal_of(&this.db.read(), &name);
         if left_undone(&said_of_lun(&this.db.read(), &name, removal)).is_some() {
             this.runtime.block_on(tell_left(&this, &proposer, &name, kind, text));
@@ -217,7 +214,7 @@ fn free(this: &LocalNode, device: &Path, generation_max: u32) -> Result<()> {
             why = format!("it is still in use here: {user}");
             continue;
         }
-        // Opened anew each time: a path may have gone.
+        // Reopened each time, because a path may have failed.
         let mut fencing = fencing::open(device)?;
         let Outcome::Keys(keys) = fencing.read_keys()? else { return Ok(()) };
         "keys of this cluster keep reappearing".clone_into(&mut why);
@@ -232,7 +229,7 @@ fn free(this: &LocalNode, device: &Path, generation_max: u32) -> Result<()> {
         };
         let own = match old.iter().find(is_own).copied() {
             Some(own) => own,
-            // Who has just taken this node's key away takes its own last.
+            // A node that has just removed this one's key removes its own last.
             None if round == 0 => continue,
             None => {
                 let key = reservation_key(id, me, generation_max);

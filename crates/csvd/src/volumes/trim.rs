@@ -1,5 +1,4 @@
-//! Free space goes back to thin LUNs by itself, every `trim_period_ms`: the node that owns a volume has its file system tell the
-//! LUN what is free, piece by piece, and leaves the storage alone in between for longer than each piece took.
+//! Discards the free space of this node's volumes every `trim_period_ms`, in pieces with pauses between them.
 
 use super::{LocalVolume, Volumes};
 use crate::node::{LocalNode, Proposer};
@@ -9,16 +8,14 @@ use csv_types::admin::{Answer, Request};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Between looks whether a volume is due.
 const LOOK_MIN: Duration = Duration::from_secs(1);
 const LOOK_MAX: Duration = Duration::from_secs(10);
-/// For one piece, which csvfs ends by itself after a second; a device may take longer for what it has been told.
+/// csvfs ends a piece after a second, but the device may take longer.
 const PIECE_LIMIT: Duration = Duration::from_secs(60);
-/// The pause after a piece is so many times as long as that took.
+/// The pause after a piece, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 4;
 const PROPOSE_LIMIT: Duration = Duration::from_secs(10);
 
-/// Starts the thread.
 pub(crate) fn watch(node: &LocalNode, proposer: Proposer, volumes: Arc<Volumes>) {
     let trimmer = Trimmer { node: node.clone(), proposer };
     node.repeat("trim", move |node| {
@@ -36,8 +33,7 @@ struct Trimmer {
 }
 
 impl Trimmer {
-    /// Does this node own the volume, and is its time over? A volume that never was trimmed begins to wait now: after an update
-    /// all of them would be due at once.
+    /// A volume that was never trimmed starts its period now, or all would be due together after an upgrade.
     fn is_due(&self, local: &LocalVolume, period_ms: u64) -> bool {
         let name = &local.name;
         let last = {
@@ -59,7 +55,6 @@ impl Trimmer {
         }
     }
 
-    /// The volume was trimmed now, or cannot be.
     fn note(&self, volume: &str) {
         let command = Command::Property {
             key: trimmed_key(volume),
@@ -79,7 +74,7 @@ impl Trimmer {
                 let text = format!("discarded {} MiB of free space on the LUN", bytes >> 20);
                 self.node.event(name, "trimmed", text);
             }
-            // Most often the LUN takes no discards, which is no trouble.
+            // Usually the LUN does not support discards, which is harmless.
             Err(error) => tracing::info!(volume = name, "cannot discard free space: {error:#}"),
         }
         self.note(name);

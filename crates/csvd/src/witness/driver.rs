@@ -1,16 +1,9 @@
 //! The disk witness on this node: a thread that drives [`csv_cluster::witness`] with the real LUN.
 //!
-//! ```text
-//!  ticks, answers of the LUN, requests for verifies ──> thread ──> arbitration ──> effects ──> LUN operations (blocking
-//!                                                                                              threads), the voter
-//! ```
+//! A node challenges when it leads and the witness does not reply, or when it hears no leader. Every node also tries occasionally, in case
+//! the leader has no path; a live holder keeps the LUN. A holder without quorum for [`USELESS`] releases it for a while.
 //!
-//! A node wants the witness when it leads and the witness does not answer, or when it hears no leader. Now and then every
-//! node tries, in case that the leader has no path to the LUN: whoever holds it and is alive keeps it. Whoever holds it and
-//! reaches no majority for [`USELESS`] gives it back for a while: others may need it more.
-//!
-//! Failure: whatever goes wrong on the LUN stops the voter here; another try, here or elsewhere, takes `challenge_ms`. The thread itself
-//! ends with the engine, and gives the LUN back.
+//! Any failure on the LUN stops the voter, and the next attempt takes `challenge_ms`. The thread releases the LUN when the node stops.
 
 use super::effects::Running;
 use super::lun::{WitnessLun, is_witness};
@@ -34,47 +27,46 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-/// Longest wait between ticks.
 const TICK_MAX: Duration = Duration::from_millis(100);
 const TICK_MIN: Duration = Duration::from_millis(10);
-/// Between two challenges of this node.
 const PAUSE: Duration = Duration::from_millis(WITNESS_RETRY_MS);
-/// After a voter that failed.
 const FAILED_PAUSE: Duration = Duration::from_secs(5);
-/// Who holds the witness and reaches no majority for this long gives it back, and leaves it to others as long.
+/// A holder without quorum for this long releases the witness, and does not challenge for as long.
 const USELESS: Duration = Duration::from_secs(20);
-/// Between two looks for a LUN that was not there.
 const FIND_EVERY: Duration = Duration::from_secs(5);
-/// For the good end.
 const STOP_LIMIT: Duration = Duration::from_secs(15);
 
-/// What the thread waits for.
 #[derive(Debug)]
 pub(crate) enum Message {
-    /// An operation ended.
-    Done { op: Op, outcome: Outcome, storage: Option<Box<OpenStorage>> },
-    /// An answer of the voter wants out.
+    Done {
+        op: Op,
+        outcome: Outcome,
+        storage: Option<Box<OpenStorage>>,
+    },
+    /// The voter needs a verification before it replies.
     Request(oneshot::Sender<bool>),
-    /// The voter has stopped by itself.
-    VoterEnded { tenure: u64, why: String },
+    /// The voter has failed.
+    VoterEnded {
+        tenure: u64,
+        why: String,
+    },
     /// The database has changed, and may name another witness.
     Look,
-    /// Give everything back and end.
+    /// Releases the LUN, and ends the thread.
     Stop(oneshot::Sender<()>),
 }
 
-/// What the engine keeps of the thread.
+/// What other threads see of the disk witness.
 #[derive(Debug)]
 pub(crate) struct DiskWitness {
     pub(super) messages: Sender<Message>,
     inbox: Mutex<Option<Receiver<Message>>>,
-    /// The path is failed, by order of a test.
+    /// Fault injection: the path has failed.
     failed: Arc<AtomicBool>,
     /// The LUN as the thread has found it.
     lun: Mutex<Option<Arc<WitnessLun>>>,
-    /// Why it has not found it, or what went wrong last.
+    /// Why the LUN was not found, or the last failure.
     problem: Mutex<Option<String>>,
-    /// See [`DiskWitness::alone_ms`].
     alone_since: Mutex<Option<Instant>>,
 }
 
@@ -91,18 +83,17 @@ impl DiskWitness {
         }
     }
 
-    /// Fails the path to the LUN, or heals it (lab and tests).
+    /// Fault injection.
     pub(crate) fn set_failed(&self, failed: bool) {
         self.failed.store(failed, Ordering::Release);
     }
 
-    /// The node that holds the LUN, by the LUN's own word; blocks. `None`: there is no disk witness.
+    /// Reads from the LUN which node holds it. `None` if there is no disk witness.
     pub(crate) fn holder(&self) -> Option<Result<Option<csv_types::NodeId>>> {
         let lun = self.lun.lock().clone();
         Some(lun?.holder_node())
     }
 
-    /// What is wrong, if anything.
     pub(crate) fn problem(&self) -> Option<String> {
         self.problem.lock().clone()
     }
@@ -112,7 +103,6 @@ impl DiskWitness {
         self.alone_since.lock().and_then(|since| since.elapsed().as_millis().try_into().ok())
     }
 
-    /// Ends the thread; the LUN is given back.
     pub(crate) async fn stop(&self) {
         let (done, ended) = oneshot::channel();
         if self.inbox.lock().is_none() && self.messages.send(Message::Stop(done)).is_ok() {
@@ -120,9 +110,7 @@ impl DiskWitness {
         }
     }
 
-    /// The database has changed.
     pub(crate) fn look(&self) {
-        // Without the thread there is nobody who would have to know.
         let _ended = self.messages.send(Message::Look);
     }
 }
@@ -139,7 +127,7 @@ pub(super) struct Seat {
     not_before: Instant,
     /// The last challenge or recheck.
     tried: Instant,
-    /// Since when it is held without a majority.
+    /// Since when it has been held without quorum.
     useless: Option<Instant>,
     last_lost: Option<Reason>,
 }
@@ -160,7 +148,7 @@ impl Seat {
         }
     }
 
-    /// Gives the arbitration an input and carries out what it wants.
+    /// Passes an input to the arbitration, and executes its effects.
     pub(super) fn feed(&mut self, input: Input) {
         let mut effects: Vec<Effect> = Vec::new();
         self.arbiter.step(boot_ms(), input, &mut effects);
@@ -174,7 +162,7 @@ impl Seat {
                     self.running.storage = storage.map(|storage| *storage);
                 }
                 self.feed(Input::Done { op, outcome });
-                // What nobody waited for any more.
+                // The arbitration may no longer have wanted it.
                 self.running.storage = None;
             }
             Message::Request(answer) => {
@@ -200,7 +188,6 @@ impl Seat {
         self.feed(Input::Yield);
     }
 
-    /// A challenge came to nothing.
     pub(super) fn lost(&mut self, reason: Reason) {
         self.not_before = self.not_before.max(Instant::now() + PAUSE);
         tracing::info!(%reason, "the disk witness was not acquired");
@@ -264,7 +251,6 @@ impl Seat {
     }
 }
 
-/// How much a node wants the witness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Wants {
     Now,
@@ -291,7 +277,6 @@ impl Driver {
         thread.spawn(move || self.run(&inbox)).map(drop).context("cannot start a thread")
     }
 
-    /// Should this node try to take the witness?
     fn wants(&self) -> Wants {
         let metrics = self.raft.metrics();
         if !self.node.db.read().nodes.contains_key(&self.node.me()) {
@@ -361,14 +346,14 @@ impl Driver {
         }
     }
 
-    /// Goes with the database: another witness, another LUN, or none.
+    /// Follows the database to another witness, or to none.
     fn choose(&self, seat: &mut Option<Seat>, look_at: &mut Instant) {
         let (config, timing) = {
             let db = self.node.db.read();
             (db.quorum.witness.clone(), Timers::of(&db).witness)
         };
         let Config::Disk { name, lun_id, device } = config else {
-            // It goes on until its vote is gone: the others may still need it for that.
+            // It runs until its vote is removed, which may need that vote.
             let member = self.raft.metrics().nodes.contains_key(&Voter::WITNESS.0);
             if seat.is_some() && !member {
                 self.leave(seat);
@@ -406,7 +391,7 @@ impl Driver {
     }
 }
 
-/// The device of the witness on this node: as the administrator says, else where it was made, else by its header.
+/// The witness's device on this node: the configured one, the one on which it was created, or one with its header.
 pub(crate) fn find(
     local: &LocalConfig,
     name: &str,

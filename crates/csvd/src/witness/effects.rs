@@ -1,4 +1,4 @@
-//! Carries the effects of the arbitration out: operations on threads that may block, the voter's start and end.
+//! Executes the effects of the arbitration: operations on the LUN in blocking threads, and the voter's start and stop.
 
 use super::driver::{Message, Seat};
 use super::lun::WitnessLun;
@@ -13,12 +13,12 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Operations on the LUN at one time. Further ones fail: those before them hang.
+/// Concurrent operations on the LUN. Further ones fail, because the earlier ones hang.
 const OPERATIONS_MAX: usize = 16;
-/// For the end of the former voter, before the LUN is taken again.
+/// For the previous voter to stop.
 const ENDING_LIMIT: Duration = Duration::from_secs(10);
 
-/// Asks for a verify of the reservation before each answer.
+/// Has the reservation verified before each reply.
 struct VerifyGate(Sender<Message>);
 
 impl Gate for VerifyGate {
@@ -29,19 +29,17 @@ impl Gate for VerifyGate {
     }
 }
 
-/// What runs, or has just ended.
 #[derive(Debug, Default)]
 pub(super) struct Running {
     /// Read by the last `ReadState`, for the start that follows.
     pub(super) storage: Option<OpenStorage>,
     /// Number of the voter's start.
     pub(super) tenure: u64,
-    /// The former voter's end.
     ending: Option<JoinHandle<()>>,
     operations: Arc<AtomicUsize>,
 }
 
-/// One at a time of those that are counted.
+/// An operation in progress.
 struct Counted(Arc<AtomicUsize>);
 
 impl Counted {
@@ -92,7 +90,7 @@ impl Seat {
 
     fn answer(&mut self, id: u64, may: bool) {
         if let Some(waiting) = self.requests.remove(&id) {
-            // It may have given up.
+            // The caller may have timed out.
             let _gone = waiting.send(may);
         }
     }
@@ -116,7 +114,7 @@ impl Seat {
         });
     }
 
-    /// Only when nothing of the former voter can write any more.
+    /// Waits until the previous voter can no longer write.
     fn take_over(&mut self, op: Op, victim: Option<u64>) {
         let Some(ending) = self.running.ending.take() else {
             self.operate(op, move |lun| (lun.take_over(victim), None));
@@ -133,7 +131,7 @@ impl Seat {
 
     fn start_voter(&mut self) {
         let Some(storage) = self.running.storage.take() else {
-            // Cannot be: the arbitration starts it after a reading only.
+            // Unreachable: the arbitration starts it only after a read.
             self.feed(Input::Yield);
             return;
         };
@@ -164,7 +162,7 @@ impl Seat {
         }
     }
 
-    /// From here on no answer goes out, and no write begins.
+    /// Afterwards no reply is sent, and no write begins.
     pub(super) fn stop_voter(&mut self) {
         let voter = self.driver.slot.replace(None);
         self.lun.revoke();
@@ -174,7 +172,7 @@ impl Seat {
         }
     }
 
-    /// After the voter's end, so that nothing of it meets another holder.
+    /// Waits for the voter to stop, so that none of its writes meets another holder.
     fn release(&mut self) {
         let (lun, ending) = (self.lun.clone(), self.running.ending.take());
         let runtime = self.driver.node.runtime.clone();
@@ -188,7 +186,6 @@ impl Seat {
         }));
     }
 
-    /// Waits for what has been begun.
     pub(super) fn end(&mut self) {
         if let Some(ending) = self.running.ending.take() {
             let _late =

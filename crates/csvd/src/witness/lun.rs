@@ -1,8 +1,6 @@
-//! The operations of the arbitration on the witness LUN, as blocking calls. They run on threads that may block, several
-//! at the same time; each says what came of it in the words of `csv_cluster::witness`.
+//! The arbitration's operations on the witness LUN. They block, and may run concurrently.
 //!
-//! Writes go by one open LUN, which is opened anew with each take-over and cut off by a flag when the voter stops: from then
-//! on nothing of the stopped voter begins a write. Those under way are waited for before the next take-over.
+//! Each takeover opens the LUN for writing. A flag revokes that when the voter stops, and the next takeover waits for writes in flight.
 
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::{parse_own_key, reservation_key};
@@ -23,37 +21,34 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use uuid::Uuid;
 
-/// Every life of a node has the same key: one that is found is challenged like any other.
+/// All incarnations of a node use one key, which is challenged like any other.
 const GENERATION: u32 = 1;
-/// A storage that cannot abort lets writes that it had accepted reach the medium; they are given this time.
+/// For writes that an array without abort has accepted to reach the medium.
 const NO_ABORT_WAIT: Duration = Duration::from_secs(2);
 
-/// The reservation key of a node on its cluster's witness LUN.
 pub(crate) fn key_of(cluster: Uuid, node: NodeId) -> u64 {
     reservation_key(cluster, node, GENERATION)
 }
 
-/// The witness LUN as one node sees it.
 #[derive(Debug)]
 pub(crate) struct WitnessLun {
     device: PathBuf,
     header: WitnessHeader,
     node: NodeId,
     key: u64,
-    /// The path is failed, by order of a test.
+    /// Fault injection: the path has failed.
     failed: Arc<AtomicBool>,
     reservations: Mutex<Option<Arc<Reservations>>>,
     writer: Mutex<Option<Writer>>,
 }
 
-/// The way of the writes of one tenure.
+/// The write access of one tenure.
 #[derive(Debug, Clone)]
 struct Writer {
     lun: Arc<Lun>,
     revoked: Arc<AtomicBool>,
 }
 
-/// Is this device the witness with that identity?
 pub(crate) fn is_witness(device: &Path, id: Uuid) -> Result<WitnessHeader> {
     let lun = records::open_for_reading(device)?;
     let header = records::read_header(&lun)?;
@@ -98,7 +93,7 @@ impl WitnessLun {
         Ok(())
     }
 
-    /// The reservations; opened anew after each error, since the device may be another one then.
+    /// Reopens the reservations after each error, because the device may have changed.
     fn with_reservations<T>(
         &self,
         work: impl FnOnce(&Reservations) -> Result<T, ReservationError>,
@@ -119,7 +114,6 @@ impl WitnessLun {
         })
     }
 
-    /// Who holds it, by its key.
     pub(crate) fn holder(&self) -> Result<Option<u64>> {
         let holder = self.with_reservations(Reservations::read_reservation)?;
         match holder {
@@ -133,7 +127,6 @@ impl WitnessLun {
         }
     }
 
-    /// The node that holds it.
     pub(crate) fn holder_node(&self) -> Result<Option<NodeId>> {
         Ok(self.holder()?.and_then(|key| parse_own_key(self.header.cluster_id, key)).map(|(node, _)| node))
     }
@@ -152,7 +145,7 @@ impl WitnessLun {
         outcome(read())
     }
 
-    /// `TakeOver`. Nothing of an earlier tenure may be under way.
+    /// No write of an earlier tenure may be in flight.
     pub(crate) fn take_over(&self, victim: Option<u64>) -> Outcome {
         let key = self.key;
         let taken = self.with_reservations(|reservations| {
@@ -163,7 +156,7 @@ impl WitnessLun {
                 Some(victim) if victim == key => {
                     let holder = reservations.read_reservation()?;
                     if holder.is_none_or(|holder| holder.key != key) {
-                        // Somebody was faster.
+                        // Another node was faster.
                         return reservations.unregister(key).map(|()| None);
                     }
                     Ok(PreemptOutcome { aborted: true })
@@ -171,7 +164,7 @@ impl WitnessLun {
                 Some(victim) => reservations.preempt(key, victim, kind, true),
             };
             if taken.is_err() {
-                // A key that holds nothing is of no use to anybody; what came of this is told by the next look.
+                // A key without the reservation is useless. The next read shows the outcome.
                 let _gone = reservations.unregister(key);
             }
             taken.map(Some)
@@ -211,13 +204,12 @@ impl WitnessLun {
         self.writer.lock().clone().context("this node does not hold the witness LUN")
     }
 
-    /// `Verify`: is it still ours?
+    /// Whether this node still holds the reservation.
     pub(crate) fn verify(&self) -> Outcome {
         let key = self.key;
         outcome(self.holder().map(|holder| if holder == Some(key) { Outcome::Ok } else { Outcome::Conflict }))
     }
 
-    /// `Renew`.
     pub(crate) fn renew(&self, counter: u64) -> Outcome {
         let write = || {
             match self.verify() {
@@ -231,18 +223,17 @@ impl WitnessLun {
         outcome(write())
     }
 
-    /// `ReadState`.
     pub(crate) fn read_state(&self) -> Result<OpenStorage> {
         let Writer { lun, revoked } = self.writer()?;
         let region = Region { lun, revoked: Some(revoked), failed: self.failed.clone() };
         Ok(blocks::open(Box::new(region), voter(self.header.cluster_id))?)
     }
 
-    /// `Release`: gives the reservation back, and the key with it.
+    /// Removes the key, and with it the reservation.
     pub(crate) fn release(&self) -> Result<()> {
         let key = self.key;
         self.with_reservations(|reservations| {
-            // Already gone is as good.
+            // The key may be gone already.
             match reservations.unregister(key) {
                 Err(error) if error.is_conflict() => Ok(()),
                 other => other,
@@ -251,12 +242,11 @@ impl WitnessLun {
     }
 }
 
-/// The witness as a voter of this cluster.
 pub(crate) fn voter(cluster: Uuid) -> csv_raft::Identity {
     csv_raft::Identity { cluster, voter: VoterId::WITNESS.0 }
 }
 
-/// The part of the LUN on which the voter's database lies.
+/// The part of the LUN that holds the voter's database.
 pub(crate) struct Region {
     pub(crate) lun: Arc<Lun>,
     pub(crate) revoked: Option<Arc<AtomicBool>>,

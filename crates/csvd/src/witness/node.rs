@@ -1,11 +1,7 @@
-//! The witness node: `csvd --witness` on a third machine, for clusters without a spare LUN. A bare voter: it serves Raft and
-//! nothing else, holds no volume and is no node of the cluster. Among nodes it has the voter number of the witness.
+//! `csvd --witness`: a Raft voter on a third host, which is no node of the cluster and has no volumes.
 //!
-//! How it comes in: `csvctl quorum set --node` names it and makes a token that is good for it only; with that it joins
-//! (`admit_witness`), and the leader adds it as a learner, then as a voter when votes are to be odd. One that has lost
-//! its database comes in as a new one, after `csvctl quorum set --no-witness`.
-//!
-//! Failure: when its database fails it says nothing any more; the cluster takes its vote away.
+//! `csvctl quorum set --node` names it and creates its token. When it has joined, the leader adds it as a learner, and as a voter when that
+//! makes the votes odd. If its database fails it falls silent and loses its vote, and must be removed and added again.
 
 use crate::consensus::transport::{Net, rpc_of};
 use crate::consensus::witness_voter::WitnessVoter;
@@ -27,7 +23,6 @@ use std::time::Duration;
 
 const TICK: Duration = Duration::from_millis(200);
 
-/// The running witness node.
 #[derive(Debug)]
 pub(crate) struct WitnessNode {
     pub(crate) identity: Identity,
@@ -39,7 +34,6 @@ pub(crate) struct WitnessNode {
     listener: Listener,
 }
 
-/// Starts the witness node on what it has.
 pub(crate) async fn start(config: &LocalConfig, identity: Identity) -> Result<Arc<WitnessNode>> {
     if identity.node != WITNESS_NODE {
         bail!(
@@ -96,7 +90,6 @@ impl WitnessNode {
     }
 }
 
-/// Serves Raft to the nodes.
 struct WitnessHandler(Arc<WitnessNode>);
 
 #[async_trait]
@@ -120,7 +113,7 @@ impl Handler for WitnessHandler {
     }
 }
 
-/// Says why nothing but joining is to be asked here.
+/// The error for any request but a join.
 pub(crate) fn only_a_witness(node: &WitnessNode) -> anyhow::Error {
     anyhow::anyhow!(
         "this host is the witness node {} of cluster {}; run the command on a cluster node",

@@ -1,8 +1,7 @@
-//! Making a disk witness, and changing which witness there is.
+//! Creates a disk witness, and changes the witness in the database.
 //!
-//! A new witness has the voter number of the one before and an empty database, so it may come in only when the former one is no
-//! member any more: otherwise one voter could vote twice. The leader sees to that (`give`), and the database
-//! refuses to go from one witness to another directly.
+//! A new witness has the previous one's voter number and an empty database, so one voter could vote twice. The leader therefore accepts it
+//! only when the previous one is no member, and the database refuses a direct change from one witness to another.
 
 use super::driver::find;
 use super::lun::{Region, key_of, voter};
@@ -24,7 +23,6 @@ use std::time::Duration;
 use uuid::Uuid;
 
 const LIMIT: Duration = Duration::from_secs(30);
-/// For another node to look for the LUN.
 const LOOK_LIMIT: Duration = Duration::from_secs(10);
 
 pub(crate) struct WitnessSetup {
@@ -34,7 +32,7 @@ pub(crate) struct WitnessSetup {
 }
 
 impl WitnessSetup {
-    /// Makes a disk witness on a device of this node and gives it to the cluster. Returns which nodes cannot see it, in words.
+    /// Formats a device of this node, and makes it the witness. Returns a warning for each node that cannot see it.
     pub(crate) async fn make_disk_witness(
         &self,
         device: PathBuf,
@@ -81,7 +79,6 @@ impl WitnessSetup {
         Ok(())
     }
 
-    /// Puts another witness into the database.
     pub(crate) async fn set_witness(&self, witness: Witness) -> Result<(), Failed> {
         let mut config = self.node.db.read().quorum.clone();
         config.witness = witness;
@@ -118,12 +115,12 @@ impl WitnessSetup {
     }
 }
 
-/// Can this node find a disk witness? Why not, if not.
+/// Why this node cannot find the disk witness, if so.
 pub(crate) fn sees_witness(config: &LocalConfig, name: &str, id: Uuid, device: &Path) -> Option<String> {
     find(config, name, id, device).err().map(|error| format!("{error:#}"))
 }
 
-/// Everything on the LUN; the header last.
+/// Writes the header last.
 fn format(device: &Path, header: &WitnessHeader, key: u64, force: bool) -> Result<()> {
     // The reservation check changes keys, and with `force` it preempts the holder.
     records::refuse_in_use(device)?;
@@ -134,7 +131,6 @@ fn format(device: &Path, header: &WitnessHeader, key: u64, force: bool) -> Resul
     Ok(records::finish(&lun, header)?)
 }
 
-/// Tries on the LUN what the witness needs: to be held by one node, and that this can be seen.
 fn check_reservations(device: &Path, key: u64, force: bool) -> Result<()> {
     let reservations = Reservations::open(device)?;
     let kind = reservations.exclusive_type();

@@ -8,11 +8,11 @@ use csv_types::LifeSign;
 use csv_types::admin::{RoleKind, RoleStatus};
 use std::time::Duration;
 
-/// And how often whether keys are there that were taken away.
+/// Between checks for fenced keys that have reappeared.
 const KEYS_EVERY: Duration = Duration::from_secs(5);
 
 impl Worker {
-    /// Is the coordinator's key still there?
+    /// Checks that the coordinator's key is still registered.
     pub(super) fn verify(&mut self, status: Option<&RoleStatus>) {
         let owns = matches!(status.map(|status| status.role), Some(RoleKind::Owner { .. }));
         if !owns
@@ -66,7 +66,7 @@ impl Worker {
         fencing.preempt(own, &victims).map(drop)
     }
 
-    /// A copy of the LUN is never registered on, nor used. True when the device is one, or another volume's.
+    /// Returns whether the device is a copy or another volume's LUN. It is then neither registered on nor used.
     pub(super) fn refuse_wrong_disk(&self) -> bool {
         let volume = self.node.db.read().volumes.get(&self.name).cloned();
         let (Some(lun), Some(volume)) = (&self.agent.lun, volume) else { return false };
@@ -76,14 +76,13 @@ impl Worker {
         self.node.event(&self.name, "wrong-disk", text);
         self.agent.state.lock().wrong_disk = Some(what);
         if let Some(sign) = stands_at {
-            // So that the copy is known for one also when nobody owns the volume any more.
+            // So that the copy is also recognized when the volume has no owner.
             self.note_come(LifeSign { beat: sign.beat + 1, ..sign });
         }
         true
     }
 
-    /// A copy that was made a moment before it was registered on stood where the volume was, by the owner's last word. It is known
-    /// soon: only the LUN goes on.
+    /// A copy that was made just before the registration matched the owner's last report. Only on the LUN does the heartbeat advance.
     pub(super) fn watch_disk(&mut self, status: Option<&RoleStatus>) {
         let follows = matches!(status.map(|status| status.role), Some(RoleKind::Follower { .. }));
         let (Some(before), Some(lun), true) = (self.stood_at, &self.agent.lun, follows) else { return };

@@ -1,8 +1,5 @@
-//! A LUN that has grown on its storage. A node sees the new size when it looks anew: each path of a device, and then the device
-//! over them. `csvctl volume grow` has all nodes do so, and each one says in the database what it found; when they agree the owner
-//! mounts the volume anew, and it grows.
-//!
-//! The question stays in the database, so that a node that was away looks when it comes back.
+//! Rescans a LUN that has grown. `csvctl volume grow` asks all nodes to, and each records the size in the database. When they agree, the
+//! owner remounts and grows the volume. The request stays in the database, so that a node that was away rescans when it returns.
 
 use super::Agent;
 use crate::node::{LocalNode, Proposer};
@@ -19,24 +16,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const PROPOSE_LIMIT: Duration = Duration::from_secs(10);
-/// After a look that failed, as it does while no path is back.
+/// After a failed rescan, as while no path works.
 const AGAIN: Duration = Duration::from_secs(10);
 
-/// What this node knows of the size of a LUN.
 #[derive(Debug, Default)]
 pub(super) struct Looks(Mutex<Last>);
 
 #[derive(Debug, Default)]
 struct Last {
-    /// The question that was answered last.
+    /// The last request that was answered.
     answered: Option<String>,
-    /// A look is under way, or was, since then.
+    /// When the last unfinished or failed rescan began.
     begun: Option<Instant>,
     under_way: bool,
 }
 
 impl Looks {
-    /// Is this question to be looked into now? [`Looks::end`] has to be called then.
+    /// Whether to rescan for this request now. [`Looks::end`] must follow.
     fn begin(&self, question: &str, now: Instant) -> bool {
         let last = &mut *self.0.lock();
         let is_late = last.begun.is_none_or(|begun| now.duration_since(begun) >= AGAIN);
@@ -56,7 +52,7 @@ impl Looks {
     }
 }
 
-/// Looks how large the LUN is if that was asked since the last time, in a thread of its own: a path that has failed may take long.
+/// Rescans in a thread if there is a new request, because a failed path may take long.
 pub(super) fn look(node: &LocalNode, proposer: &Proposer, agent: &Arc<Agent>) {
     let question = node.db.read().properties.get(&rescan_key(&agent.name)).cloned();
     let Some(question) = question.filter(|question| agent.looks.begin(question, node.clock.now())) else {
@@ -81,13 +77,13 @@ pub(super) fn look(node: &LocalNode, proposer: &Proposer, agent: &Arc<Agent>) {
     }
 }
 
-/// What [`seen_key`] says behind the question.
+/// The value of [`seen_key`], after the request.
 fn size(agent: &Agent) -> Result<String> {
     let (bytes, room) = agent.lun.as_ref().map_or(Ok((0, 0)), |lun| rescan(lun.path()))?;
     Ok(format!("{bytes} {room}"))
 }
 
-/// Is it told, or need not be? Who comes back later only had to look.
+/// Returns false if it must be repeated. A node that returns later only has to rescan.
 fn tell(node: &LocalNode, proposer: &Proposer, volume: &str, question: &str, size: &str) -> bool {
     let command = {
         let db = node.db.read();
@@ -107,19 +103,19 @@ fn tell(node: &LocalNode, proposer: &Proposer, volume: &str, question: &str, siz
     told.is_ok()
 }
 
-/// The owner's csvfs says what came of the order to grow: so does the cluster then.
+/// The command that records the outcome of the growth, once the owner's csvfs reports it.
 pub(super) fn told(db: &ClusterDb, volume: &str, status: &RoleStatus) -> Option<Command> {
     let growth = db.growth(volume)?;
     let (Growth::Wanted { after, .. }, RoleKind::Owner { epoch }) = (growth, status.role) else {
         return None;
     };
-    // What an ownership before that one had to say was about another order.
+    // The report of an earlier epoch is about another request.
     let grown = status.grown.as_ref().filter(|_| epoch > after)?;
     let growth = grown.as_ref().map_or_else(|why| Growth::Failed(why.clone()), |()| Growth::Done);
     Some(db.replace_property(&grow_key(volume), Some(growth.to_string())))
 }
 
-/// Has the kernel ask the storage how large the device is. Its size, and by how much the volume could grow, in bytes.
+/// Has the kernel reread the device's size. Returns that, and by how many bytes the volume could grow.
 fn rescan(device: &Path) -> Result<(u64, u64)> {
     let device = device.canonicalize().with_context(|| device.display().to_string())?;
     let name = device.file_name().context("no device")?;
@@ -140,7 +136,7 @@ fn rescan(device: &Path) -> Result<(u64, u64)> {
     Ok((lun.capacity_bytes(), room))
 }
 
-/// SCSI disks look when they are told to (Documentation/scsi in the kernel); NVMe and virtio ones notice by themselves.
+/// Only SCSI disks need this; NVMe and virtio disks notice a new size automatically.
 fn rescan_path(disk: &Path) {
     let file = disk.join("device/rescan");
     if file.exists()

@@ -29,7 +29,7 @@ pub(super) fn record(
     }
 }
 
-/// Cancels a move that was ordered before the damage was recorded, or at a feature level that does not refuse it.
+/// Cancels a move that was ordered before the damage was recorded.
 pub(super) fn cancel_move(db: &ClusterDb, name: &str, status: &RoleStatus, me: NodeId) -> Option<Command> {
     let volume = db.volumes.get(name)?;
     let is_moving = volume.want_online && matches!(volume.state, VolumeState::Releasing { to: Some(_), .. });

@@ -1,4 +1,4 @@
-//! Which key this node registered last on a volume's LUN, noted in `<run_dir>` for the csvd that comes next.
+//! The key that this node registered last on a volume's LUN, kept in `<run_dir>` for the next csvd.
 
 use crate::node::LocalNode;
 use anyhow::{Context, Result};
@@ -11,19 +11,17 @@ pub(super) fn path(node: &LocalNode, volume: &str) -> PathBuf {
     node.config.run_dir.join(format!("{volume}.registered"))
 }
 
-/// Incarnation and generation. Nothing when the node had another number then, or was in another cluster: those generations say
-/// nothing about the present ones.
+/// The incarnation and generation. `None` if the node had another number or cluster then, whose generations are unrelated.
 pub(super) fn read(path: &Path, cluster: Uuid, me: NodeId) -> Option<(u64, u32)> {
     let text = std::fs::read_to_string(path).ok()?;
     let mut words = text.split_whitespace();
     let (incarnation, generation) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-    // Earlier releases did not write the key.
+    // A file that an early release has left has no key.
     let key = words.next().map(|key| u64::from_str_radix(key, 16));
     let is_own = key.is_none_or(|key| key == Ok(reservation_key(cluster, me, generation)));
     is_own.then_some((incarnation, generation))
 }
 
-/// See [`read`].
 pub(super) fn write(
     path: &Path,
     cluster: Uuid,

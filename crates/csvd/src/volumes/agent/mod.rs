@@ -1,8 +1,5 @@
-//! The agent of one volume on this node: a thread that looks at the database, at csvfs and at what is registered on the
-//! LUN, asks [`csv_cluster::agent::next_step`] what to do, and does it. It waits in between until something changes.
-//!
-//! What it knows by itself (the registered generation, who was fenced for the present take-over) is lost with csvd; the
-//! decision function is made for that.
+//! The agent of one volume on this node: a thread that observes the database, csvfs and the LUN, and executes the step that
+//! [`csv_cluster::agent::next_step`] returns. Its own state is lost with csvd, which that function allows for.
 
 mod checks;
 mod fence_test;
@@ -35,13 +32,12 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Waits after steps that failed, doubling.
 const RETRY_MIN: Duration = Duration::from_millis(100);
-/// How often a coordinator looks whether its key is still on the LUN: its file system's I/O tells nobody.
+/// Between a coordinator's checks of its key. A rejected write of its file system is reported to no process.
 const VERIFY_EVERY: Duration = Duration::from_secs(1);
-/// No step takes so long.
+/// A step that takes longer counts as hung.
 const STEP_LIMIT: Duration = Duration::from_secs(120);
-/// Exit status of a csvd with a fault in it (`EX_SOFTWARE` of sysexits.h).
+/// `EX_SOFTWARE` of sysexits.h.
 const FAULT: i32 = 70;
 
 /// The agent's access to the rest of the cluster.
@@ -72,23 +68,21 @@ pub(crate) struct Agent {
 struct State {
     poked: bool,
     ended: bool,
-    /// When the thread last looked around.
+    /// When the last round began.
     looked: Option<Instant>,
     /// csvfs may do direct I/O, or coordinate.
     does_io: bool,
-    /// See [`is_settled`].
     is_settled: bool,
     report: VolumeReport,
-    /// The thread has seen how csvfs is, so `report` says something.
+    /// The thread has observed csvfs, so `report` is valid.
     has_report: bool,
-    /// When a report last said that the path had failed.
+    /// When the path was last reported as failed.
     path_failed_at: Option<Instant>,
     /// The path is stalled, and open files would survive the exit of csvfs that a fence may then cause.
     needs_fence_if_alone: bool,
     /// The stall is reported as a failed path for as long as it lasts.
     is_stall_a_failure: bool,
-    /// What `device` is, if it is not the LUN. It stays so for this agent: csvfs has it open, and another agent is made when the LUN
-    /// is there (see `arrivals`).
+    /// What the device is, if not the LUN. csvfs has it open, so only a new agent clears this (see `arrivals`).
     wrong_disk: Option<String>,
 }
 
@@ -103,14 +97,13 @@ impl Agent {
         Agent { name: name.to_owned(), csvfs, lun, clock, looks, state, woken, thread }
     }
 
-    /// Starts the thread.
     pub(crate) fn start(self: &Arc<Self>, links: AgentLinks) -> Result<()> {
         let agent = self.clone();
         let thread = std::thread::Builder::new()
             .name(format!("agent-{}", self.name))
             .spawn(move || {
                 if catch_unwind(AssertUnwindSafe(|| Worker::new(agent.clone(), links).run())).is_err() {
-                    // Without this thread nobody would stop csvfs when this node is fenced. A new csvd finds everything as it is.
+                    // Only this thread stops csvfs when the node is fenced. The next csvd adopts everything.
                     tracing::error!(
                         volume = agent.name,
                         "internal error in csvd (see above); csvd exits and will be restarted"
@@ -123,13 +116,12 @@ impl Agent {
         Ok(())
     }
 
-    /// Something may have changed.
     pub(crate) fn wake(&self) {
         self.state.lock().poked = true;
         self.woken.notify_all();
     }
 
-    /// Ends the thread, and waits for the step that it may be at.
+    /// Ends the thread, and waits for its present step.
     pub(crate) fn end(&self) {
         self.state.lock().ended = true;
         self.woken.notify_all();
@@ -140,7 +132,7 @@ impl Agent {
         }
     }
 
-    /// Has csvfs seen I/O fail, by its last word?
+    /// Whether csvfs last reported failed I/O.
     fn path_failed(&self, status: Option<&RoleStatus>) -> bool {
         match status {
             Some(status) => status.path_failed,
@@ -148,7 +140,6 @@ impl Agent {
         }
     }
 
-    /// See [`super::hung_paths`].
     pub(crate) fn needs_fence_if_alone(&self) -> bool {
         self.state.lock().needs_fence_if_alone
     }
@@ -168,41 +159,39 @@ impl Agent {
         state.is_stall_a_failure
     }
 
-    /// May a write of this node whose outcome nobody knows still reach the LUN?
+    /// Whether a write with an unknown outcome may still reach the LUN.
     pub(crate) fn may_write_late(&self) -> bool {
         let failed_at = self.state.lock().path_failed_at;
         self.path_failed(None)
             || failed_at.is_some_and(|at| self.clock.since(at) < Duration::from_millis(NO_ABORT_WAIT_MS))
     }
 
-    /// For how long the thread has been at one step, if that is too long.
+    /// How long the present step has taken, if that is too long.
     pub(crate) fn stands_still(&self) -> Option<Duration> {
         let state = self.state.lock();
         let silence = self.clock.since(state.looked.filter(|_| !state.ended)?);
         (silence > STEP_LIMIT).then_some(silence)
     }
 
-    /// Could csvfs do I/O, when it was last seen?
+    /// Whether csvfs could do I/O when it was last observed.
     pub(crate) fn does_io(&self) -> bool {
         self.state.lock().does_io
     }
 
-    /// Could csvfs be started again at once if it ended now? After a start of csvd that takes a moment.
+    /// Whether csvfs could be restarted immediately. After a start of csvd that takes a moment.
     pub(crate) fn is_settled(&self) -> bool {
         self.state.lock().is_settled
     }
 
-    /// What the device is, if it is not the volume's LUN.
     pub(crate) fn wrong_disk(&self) -> Option<String> {
         self.state.lock().wrong_disk.clone()
     }
 
-    /// What is told to the others.
     pub(crate) fn report(&self) -> VolumeReport {
         self.state.lock().report.clone()
     }
 
-    /// The same, once there is something to tell. A csvd that has just started would say that csvfs is gone, and lose its volumes.
+    /// `None` until csvfs was observed. A new csvd would otherwise report it as missing, and lose its volumes.
     pub(crate) fn first_report(&self) -> Option<VolumeReport> {
         let state = self.state.lock();
         state.has_report.then(|| state.report.clone())
@@ -220,8 +209,7 @@ impl Agent {
         !state.ended
     }
 
-    /// A csvfs that is killed is gone before its mount is: what the kernel still writes there must not find a new key. (An
-    /// owner that goes on under a new csvd has its mount by right.)
+    /// A killed csvfs is gone before its mount, whose last writes must not meet a new key. A running owner keeps its mount.
     fn nothing_left(&self) -> Result<()> {
         let status = self.csvfs.status();
         let is_fine = |status: &RoleStatus| matches!(status.role, RoleKind::Owner { .. }) || status.has_claim;
@@ -240,10 +228,10 @@ impl Agent {
         }
     }
 
-    /// Is nothing of csvfs's I/O left, and none begun?
+    /// Whether csvfs has no I/O in flight, and starts none.
     pub(crate) fn is_quiet(&self) -> bool {
         match self.csvfs.status() {
-            // Not there, or not answering: the first is quiet, the second cannot be known.
+            // Nothing is known about a csvfs that runs and does not respond.
             None => self.csvfs.is_absent() && self.nothing_left().is_ok(),
             Some(status) => status.role == RoleKind::Nobody && status.suspended,
         }
@@ -261,32 +249,27 @@ struct Worker {
     name: String,
     fencing: Option<Box<dyn Fencing>>,
     executor: Executor,
-    /// What the database said before the last look at csvfs.
+    /// From the database, read before csvfs was queried.
     seen_online_epoch: Option<u64>,
-    /// Incarnation and generation whose key this node registered last. Kept in `<run_dir>`, for the next csvd. A key is not
-    /// registered a second time, because that could undo a fence that this node's database does not know of yet: when it
-    /// is gone, the majority is asked for the next one.
+    /// The incarnation and generation of the last key. It is never registered twice, which could undo a fence that this node's database
+    /// does not show yet. If it is missing, the agent asks for the next generation.
     last: Option<(u64, u32)>,
-    /// How far the disk had come when it was registered on, until it is seen to go on as the LUN does.
+    /// The disk heartbeat at the registration, until it is seen to advance.
     stood_at: Option<LifeSign>,
-    /// The nodes that csvfs knows of in its present role.
     told_nodes: Option<(RoleKind, RoleOrder)>,
-    /// Since when csvfs of the owner is gone.
+    /// Since when the owner's csvfs has been missing.
     closing: Option<Instant>,
     registrations: Registrations,
-    /// The other nodes whose csvfs hangs, as the coordinator here knows them, and in which epoch.
+    /// The nodes with a hung csvfs that the coordinator here was told of, and in which epoch.
     told_hung: (Epoch, Vec<NodeId>),
-    /// The csvfs (its process) that has answered.
+    /// The csvfs process that has responded.
     answered: Option<i32>,
-    /// Notes of the owner's signs of life.
     notes: Notes,
     verified: Instant,
-    /// When the coordinator last looked at all keys.
     seen_keys: Instant,
     retry: Duration,
-    /// Failed steps in a row.
     failed: u32,
-    /// Why this node cannot take the volume that it is to own, since it has failed so often.
+    /// Why the takeover keeps failing.
     cannot_take: Option<String>,
     last_error: String,
 }

@@ -8,7 +8,7 @@ use csv_types::admin::{RoleKind, RoleOrder, RoleStatus};
 use csv_types::{LifeSign, Reason};
 
 impl Worker {
-    /// csvfs has its role: tells it, and the cluster, what has changed besides.
+    /// Runs when csvfs has the role that it should.
     pub(super) fn tell_news(&mut self, status: Option<&RoleStatus>) {
         self.tell_nodes(status);
         if let Err(error) = self.act(&Step::Wait, status) {
@@ -48,7 +48,7 @@ impl Worker {
         must_wait
     }
 
-    /// Who is in the cluster, for a csvfs that has its role already.
+    /// Passes changes of the nodes and addresses to a csvfs that has a role.
     fn tell_nodes(&mut self, status: Option<&RoleStatus>) {
         let role = match status.map(|status| status.role) {
             Some(role @ (RoleKind::Owner { .. } | RoleKind::Follower { .. })) => role,
@@ -70,7 +70,7 @@ impl Worker {
         }
     }
 
-    /// The coordinator here need not wait for a csvfs that hangs, by the word of its csvd.
+    /// The coordinator need not wait for a csvfs that its csvd reports as hung.
     fn tell_hung(&mut self, status: Option<&RoleStatus>) {
         let Some(RoleKind::Owner { epoch }) = status.map(|status| status.role) else { return };
         let now = (epoch, self.reports.hung_nodes(&self.name));
@@ -81,7 +81,7 @@ impl Worker {
         }
     }
 
-    /// Tells csvfs when it need not do without the LUN any more.
+    /// Tells csvfs when it can use the LUN again.
     fn tell_registered(&self, status: Option<&RoleStatus>) {
         let Some(RoleStatus { role: RoleKind::Follower { epoch, owner }, unregistered: true, .. }) = status
         else {
@@ -105,7 +105,7 @@ impl Worker {
         }
     }
 
-    /// Which way the control protocol is to take is chosen by the administrator, for the volume.
+    /// Passes on the administrator's choice of transport for the control protocol.
     fn tell_control(&self, status: Option<&RoleStatus>) {
         let Some(has) = status.map(|status| status.control) else { return };
         let by = VolumeSettings::of(&self.node.db.read(), &self.name).control;
@@ -116,7 +116,7 @@ impl Worker {
         }
     }
 
-    /// Programs wait for the next owner of a volume that has lost its own, but not for one that the administrator has taken offline.
+    /// Applications wait for the next owner of a volume, unless the administrator has taken it offline.
     pub(super) fn tell_offline(&self, status: Option<&RoleStatus>) {
         let Some(has) = status.map(|status| status.offline) else { return };
         let on = {
@@ -131,7 +131,7 @@ impl Worker {
         }
     }
 
-    /// The next owner must know how far this one has come, whatever becomes of it. See [`super::copies`].
+    /// Records the disk heartbeat for the next owner. See [`copies`].
     fn note_sign(&mut self, status: Option<&RoleStatus>) {
         let Some(sign) = status.and_then(|status| status.life_sign) else { return };
         if let Some(sign) = self.notes.due(sign, self.node.clock.now()) {

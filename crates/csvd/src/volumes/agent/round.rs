@@ -7,17 +7,15 @@ use csv_types::Reason;
 use csv_types::admin::{RoleKind, RoleStatus};
 use std::time::Duration;
 
-/// Longest wait between looks at a csvfs that answers. It says when something has changed; this is for the case that its word
-/// is lost, and to see whether it lives.
+/// csvfs announces its changes. Polling covers a lost announcement, and shows that it is alive.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The same while csvfs does not answer, or is of a release that says nothing, or this csvd has just started.
+/// While csvfs does not respond, or this csvd has just started.
 const LOOK_SOON: Duration = Duration::from_millis(250);
-/// A csvfs that has lost its coordinator for so long, in milliseconds, has not only moved to another way to it.
+/// A shorter loss of the coordinator may be a change of transport.
 const LINK_BROKEN_MS: u64 = 500;
 const RETRY_MAX: Duration = Duration::from_secs(5);
-/// Failures in a row that make an event.
+/// Consecutive failures that cause an event.
 const FAILURES_TOLD: u32 = 3;
-/// For so long a csvfs that ended is given time to be unmounted.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 /// A read that proves this node's path delays the agent's next step by at most this.
 const PROOF_LIMIT: Duration = Duration::from_secs(1);
@@ -69,12 +67,12 @@ impl Worker {
     fn remember_failure(&mut self, step: &Step, error: &anyhow::Error) {
         let text = format!("{error:#}");
         self.failed += 1;
-        // A step that was overtaken succeeds, or is not wanted, the next time.
+        // A step that was overtaken succeeds the next time, or is no longer wanted.
         if self.failed < FAILURES_TOLD {
             return;
         }
         if matches!(step, Step::Take { .. }) {
-            // The first text stays, because all nodes are told at each change.
+            // The first text stays, because each change is sent to all nodes.
             self.cannot_take.get_or_insert_with(|| text.clone());
         }
         if text != self.last_error {
@@ -136,8 +134,7 @@ impl Worker {
         path.is_some_and(|path| path != PathState::Good) && lun.is_readable(id, PROOF_LIMIT)
     }
 
-    /// csvfs of the owner ended: the others are told when the file system is closed, so that nobody is fenced for
-    /// nothing. Not for ever.
+    /// The exit of the owner's csvfs is reported only when the file system is closed or `CLOSE_LIMIT` is over, to avoid a fence.
     fn is_closing(&mut self) -> bool {
         if !self.node.owns(&self.name) {
             self.closing = None;
@@ -146,7 +143,7 @@ impl Worker {
         self.node.clock.since(*self.closing.get_or_insert(self.node.clock.now())) < CLOSE_LIMIT
     }
 
-    /// Does csvfs run and not answer, although it has answered before?
+    /// Whether a process that has responded before no longer does.
     fn hangs(&self, status: Option<&RoleStatus>) -> bool {
         status.is_none() && self.answered.is_some() && self.answered == self.agent.csvfs.pid()
     }

@@ -13,12 +13,11 @@ use csv_types::admin::{RoleKind, RoleOrder, RoleStatus, TakeOrder};
 use csv_types::{Epoch, NodeId};
 use std::time::Duration;
 
-/// Proposals of this node.
 const PROPOSE_LIMIT: Duration = Duration::from_secs(5);
 const NOT_REGISTERED: &str = "this node has not registered";
 
 impl Worker {
-    /// Carries a step out. `status` is what csvfs was when the step was chosen.
+    /// `status` is csvfs's when the step was chosen.
     pub(super) fn act(&mut self, step: &Step, status: Option<&RoleStatus>) -> Result<()> {
         let registers = matches!(step, Step::Register { .. });
         if registers && !self.registrations.may_try(self.node.clock.now()) {
@@ -74,7 +73,7 @@ impl Worker {
         Ok(!may_register(&self.node.db.read(), name, self.node.me(), is_running))
     }
 
-    /// A LUN that cannot be registered on is done without for a while.
+    /// After repeated failures the node redirects its I/O for a while.
     fn count_registrations(&mut self, registered: &Result<()>) {
         match registered {
             Ok(()) => self.registrations.succeeded(self.node.clock.now()),
@@ -87,7 +86,6 @@ impl Worker {
         }
     }
 
-    /// Does what the executor says, one thing after the other.
     fn execute(&mut self, step: &Step, status: Option<&RoleStatus>) -> Result<()> {
         let mut next = self.ask(status, |executor, seen| executor.begin(step, seen))?;
         loop {
@@ -105,7 +103,7 @@ impl Worker {
         }
     }
 
-    /// Asks the executor, with what is the case now.
+    /// Calls the executor with the present state.
     fn ask(
         &mut self,
         status: Option<&RoleStatus>,
@@ -142,7 +140,7 @@ impl Worker {
                 let cluster = self.node.db.read().id;
                 last_key::write(&last_key::path(&self.node, &self.name), cluster, self.node.me(), key)?;
             }
-            // Opened anew: there may be other paths now.
+            // Reopened, because the paths may have changed.
             Effect::LookForKey { key } => {
                 let fencing = self.open_fencing()?;
                 let has_key = fencing.has_reservations().then(|| fencing.has_key(key) == Some(true));
@@ -170,7 +168,7 @@ impl Worker {
         Ok(Outcome::Done)
     }
 
-    /// The paths by which this node has registered may be gone, and others have come since.
+    /// The paths on which this node registered may have been replaced since.
     fn read_keys(&mut self) -> Result<Outcome> {
         let fencing = self.fencing.as_mut().context(NOT_REGISTERED)?;
         match (fencing.read_keys(), &self.agent.lun) {
@@ -194,7 +192,7 @@ impl Worker {
         Ok(outcome)
     }
 
-    /// Has csvfs do what the executor wants.
+    /// Sends a command to csvfs.
     fn carry_out(&self, order: Order) -> Outcome {
         let takes = matches!(order, Order::Take { .. });
         let done = match order {
@@ -228,7 +226,7 @@ impl Worker {
         self.agent.csvfs.command(RoleOrder::Follow { epoch, owner, nodes, key, unregistered, wrong_disk })
     }
 
-    /// What had been decided until now is known here when a command that is given now is applied here.
+    /// Waits until this node has applied everything that was committed before the call.
     fn confirm(&self) -> Result<()> {
         let property = mark_key(self.node.me());
         let mark = self.proposer.next_mark();
@@ -264,14 +262,14 @@ impl Worker {
         }
     }
 
-    /// The kernel unmounts when the process that had the mount is gone, and writes what is dirty; that is waited for.
+    /// Fails until the kernel has finished the unmount that follows csvfs's exit.
     fn see_closed(&self, epoch: Epoch) -> Result<()> {
         let Some(lun) = &self.agent.lun else { return Ok(()) };
         let has_claim = self.agent.csvfs.status().is_some_and(|status| status.has_claim);
         if let Some(user) = lun.user()?.filter(|_| !has_claim) {
             bail!("{} is still in use: {user}", lun.path().display());
         }
-        // A file system that was shut down like in a power cut is not clean, and has no note any more.
+        // A file system that was shut down, as in a power cut, is not clean and has no such file.
         let note = self.node.config.state_dir.join(format!("{}.mounted", self.name));
         if self.agent.csvfs.is_absent() && note.exists() {
             lun.mark_unused(epoch)?;
