@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
-/// Between a probe that failed and the next one.
 const PROBE_AGAIN: Duration = Duration::from_millis(250);
 /// A group waits this long for a volume that only its node lacks; then it fails over. csvfs restarts in less.
 const STRANDED_AFTER: Duration = Duration::from_secs(20);
@@ -57,7 +56,6 @@ pub(crate) struct Sources {
 /// The coordinator's epoch, and the process of this node's csvfs.
 type Instance = (Epoch, Option<i32>);
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Availability(BTreeMap<String, Watched>);
 
@@ -73,7 +71,7 @@ struct Watched {
 }
 
 impl Availability {
-    /// Brings everything up to date. Never blocks.
+    /// Never blocks.
     pub(super) fn refresh(&mut self, sources: &Sources) {
         let reports = sources.reports.all(sources.node.incarnation());
         let pids = sources.mounts.csvfs_pids();
@@ -95,12 +93,10 @@ impl Availability {
         }
     }
 
-    /// Every volume of the cluster, and whether it is available.
     pub(super) fn all(&self) -> BTreeMap<String, bool> {
         self.0.iter().map(|(name, watched)| (name.clone(), watched.wait.is_none())).collect()
     }
 
-    /// What a resource with files on that volume has to wait for.
     pub(super) fn wait_for(&self, volume: &str) -> Option<&Wait> {
         self.0.get(volume)?.wait.as_ref()
     }

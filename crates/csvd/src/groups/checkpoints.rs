@@ -1,15 +1,11 @@
-//! Files and kernel settings that follow a resource: each is kept in the database under `resource:NAME:N` (N: its place in the
-//! list), with the node that saved it.
+//! Files and kernel settings that follow a resource. Each is stored under `resource:NAME:N`, with the node that saved it.
 //!
-//! Before a resource goes online, files that another node saved last are put in place, and those that are missing; and settings
-//! that are not as they were kept (no matter by whom: they do not outlive a start of the node). While it is online all are
-//! looked at every few seconds, and saved when they have changed; and once more when it has gone offline in good order, before
-//! the next owner may have it. So a crash loses what changed in the last few seconds.
+//! Before a resource starts, csvd installs files that are missing or that another node saved last, and settings that differ. While it is
+//! online, changes are saved every few seconds, and once more after a graceful stop, before the next owner may start it. A file server's
+//! passwords follow each share of its group, and are also saved when a verb changes them.
 //!
-//! The passwords of a file server follow each share of its group in the same way, and are also saved when a verb changes them.
-//!
-//! A file is replaced as a whole, with owner and permissions. One that was removed is not removed elsewhere. One that is too
-//! long is told once, and stays as it is in the database. A setting stays as it is on a node that the resource has left.
+//! A file is replaced whole, with owner and permissions. A removal is not propagated. A file that is too long is reported once, and keeps
+//! its stored version. A setting stays on a node that the resource has left.
 
 use super::user_files::Place;
 use super::{GroupCall, Groups, Message};
@@ -28,28 +24,24 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between two looks at files of resources that are online.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// For one file to be in the database.
 const PROPOSE_LIMIT: Duration = Duration::from_secs(5);
-/// For the last words of a resource that has gone offline to be in the database, while the cluster changes its leader for example.
+/// For the last save after a stop, which may have to outlast a change of leader.
 const SAVE_LIMIT: Duration = Duration::from_secs(30);
-/// Between two tries of that.
 const SAVE_AGAIN: Duration = Duration::from_millis(500);
-/// Bytes of a file, so that it and its head fit into a checkpoint.
+/// So that a file and its header fit into a checkpoint.
 const FILE_BYTES_MAX: u64 = 500_000;
 
-/// Bytes of a setting: what the kernel gives of one in a read.
+/// The most that the kernel returns in one read.
 const SETTING_BYTES_MAX: usize = 4096;
 
-/// What tells whether something has changed.
+/// What a change is detected by.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Seen {
-    /// It cannot be saved, and that was told.
+    /// It cannot be saved, and that was reported.
     Reported,
     /// Device, inode, size, and when it was changed.
     File(u64, u64, u64, i64, i64),
-    /// The setting.
     Setting(Vec<u8>),
 }
 
@@ -92,7 +84,7 @@ impl Checkpoints {
         Checkpoints { node, proposer, groups, saving: Default::default() }
     }
 
-    /// Puts files in place, in a thread; the driver hears how it went.
+    /// Installs the files in a thread, and sends the result to the driver.
     pub(super) fn restore(self: Arc<Self>, local: &GroupCall, files: Vec<Checkpoint>) {
         let GroupCall { group, generation, call } = local.clone();
         self.node.runtime.clone().spawn_blocking(move || {
@@ -109,12 +101,12 @@ impl Checkpoints {
                 let kept = kept.filter(|kept| !(*is_of_server && is_current(kept)));
                 kept.map_or(Ok(()), |kept| restore_one(path, &kept, self.node.me()))
             });
-            // With a full queue the resource's own time-out tells.
+            // If the queue is full, the resource times out.
             let _full = self.groups.messages.try_send(Message::Restored { group, generation, call, result });
         });
     }
 
-    /// Saves files that have changed since they were saved, then hands the input in.
+    /// Saves the files that have changed, and then passes `input` to the driver.
     pub(super) fn save_before(
         self: Arc<Self>,
         local: &GroupCall,
@@ -138,12 +130,11 @@ impl Checkpoints {
             }
             tokio::time::sleep(SAVE_AGAIN).await;
         }
-        // With a full queue the resource's own time-out tells.
+        // If the queue is full, the resource times out.
         let _full = self.groups.messages.try_send(Message::Saved { group, generation, input: Box::new(input) });
     });
     }
 
-    /// The loop that looks at files of resources that are online here.
     pub(super) async fn run(self: Arc<Self>) {
         let mut seen: BTreeMap<String, Seen> = BTreeMap::new();
         while !self.node.is_stopping() {
@@ -153,7 +144,7 @@ impl Checkpoints {
             );
             seen.retain(|key, _| known.contains(key));
             for (resource, files, owner) in online {
-                // What could not be told is told next time.
+                // A failed save is repeated in the next round.
                 let _later = self.save_files(&resource, &files, &owner, &mut seen).await;
             }
             tokio::time::sleep(LOOK_EVERY).await;
@@ -221,7 +212,7 @@ impl Checkpoints {
         db.resources.values().filter_map(here).collect()
     }
 
-    /// Saves what has changed. The error is one that may pass; what is wrong with a file, or refused, is told and done with.
+    /// Fails only for what may pass. A bad file or a refusal is reported, and not repeated.
     async fn save_files(
         &self,
         resource: &str,
@@ -297,7 +288,7 @@ fn restore_setting(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     if read_setting(path)? == bytes {
         return Ok(());
     }
-    // In one write(2): the kernel takes each for the whole.
+    // In one write(2), because the kernel takes each for the whole value.
     fs::File::options().write(true).open(path)?.write_all(bytes)
 }
 
@@ -322,7 +313,7 @@ fn restore_file(path: &Path, head: &FileHead, bytes: &[u8], me: NodeId) -> Resul
     Place::find(path, true).and_then(|place| place.replace(write)).map_err(cannot)
 }
 
-/// What a file or a setting is, if it is another one than was seen. One that is not there is as it was seen.
+/// The state and contents of a file or setting that has changed since `seen`. A missing one counts as unchanged.
 fn look(name: &str, seen: Option<&Seen>, me: NodeId) -> Result<Option<(Seen, Vec<u8>)>, String> {
     match Followed::parse(name) {
         Some(Followed::File(path)) => look_file(path, seen, me),

@@ -1,4 +1,4 @@
-//! The driver: one thread that has everything of the groups of this node in its hands.
+//! The one thread that drives all groups of this node.
 
 use super::availability::Sources;
 use super::checkpoints::Checkpoints;
@@ -25,22 +25,19 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// Between two extensions of the lease.
 const LEASE_EVERY: Duration = Duration::from_millis(500);
-/// Messages that are taken before it is looked at the rest again.
+/// Limits how long messages can delay the comparison with the database.
 const MESSAGES_PER_ROUND: usize = 256;
-/// Between two tries to catch up.
 const CATCH_UP_EVERY: Duration = Duration::from_secs(1);
 
-/// A group that this node owns, or did.
+/// A group that this node owns, or still has to stop.
 #[derive(Debug)]
 pub(super) struct OwnedGroup {
     pub(super) local: LocalGroup,
-    /// What it was given last.
     pub(super) config: Option<Config>,
-    /// It is ended here, whatever happens.
+    /// It is being stopped here, unconditionally.
     pub(super) stopped: bool,
-    /// When the order to give it away was given (Unix ms), once what it takes has begun.
+    /// The time of the release (Unix ms) that has been started.
     pub(super) leaving: Option<u64>,
 }
 
@@ -57,7 +54,6 @@ impl OwnedGroup {
         waits
     }
 
-    /// Does it count against `max_parallel_starts`?
     fn is_starting(&self) -> bool {
         let leaves = |config: &Config| matches!(config.group.state, GroupState::Releasing { .. });
         let is_pending = self.local.state() == GroupState::Pending && !self.local.is_held();
@@ -65,14 +61,14 @@ impl OwnedGroup {
     }
 }
 
-/// How this node stands.
+/// Whether this node may run resources.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Membership {
-    /// Not known yet: nothing is begun and nothing ended.
+    /// Not known yet, so nothing is started or stopped.
     Starting,
-    /// In, by the database as it is here.
+    /// It is up, according to its own database.
     In,
-    /// It must have nothing online; with the reason.
+    /// It must have nothing online, for this reason.
     Out(String),
 }
 
@@ -104,22 +100,22 @@ pub(super) struct Driver {
     /// The resources in the groups of paused guests. Their next start does not count as a restart.
     pub(super) interrupted: BTreeSet<String>,
     needs: Needs,
-    /// For groups, in order; fed one after the other.
+    /// Inputs for groups, in order.
     pending: VecDeque<(GroupCall, Input)>,
-    /// Going online that waits for files to be put in place.
+    /// Starts that wait for their checkpoints to be installed.
     restoring: Vec<(GroupCall, String)>,
     membership: Membership,
-    /// The database here has all that was decided before this node was back in contact.
+    /// This node has applied everything that was committed before it regained quorum.
     caught_up: bool,
     catching_up: Option<Instant>,
-    /// Everything is looked at again.
+    /// The next round compares everything with the database.
     pub(super) stale: bool,
-    /// csvd stops: nothing is started any more.
+    /// csvd is stopping, so nothing is started.
     finishing: bool,
     leased: Option<Instant>,
-    /// The live moves that failed lately, by group and target.
+    /// The live migrations that have failed recently, by group and target.
     pub(super) moves_failed: BTreeMap<(String, csv_types::NodeId), Instant>,
-    /// The groups with a live move under way.
+    /// The groups with a live migration in progress.
     pub(super) migrating: BTreeSet<String>,
 }
 
@@ -164,7 +160,7 @@ impl Driver {
         }
     }
 
-    /// Until the engine ends. Hosts outlive it.
+    /// Runs until the node stops. The hosts outlive it.
     pub(super) fn run(mut self) {
         for wrong in self.hosts.adopt_all(&self.info) {
             self.event("", EventKind::ResourceHostEnded, wrong);
@@ -253,7 +249,7 @@ impl Driver {
         }
     }
 
-    /// Until the moment at which this node stops if it hears nothing more.
+    /// The time until this node fences itself, unless it has another contact.
     pub(super) fn lease_ms(&self) -> u64 {
         let limit_ms = u64::try_from(self.node.contact_limit().as_millis()).unwrap_or(0);
         let last = self.node.quorum.last_contact();
@@ -335,7 +331,7 @@ impl Driver {
         }
     }
 
-    /// Takes what the database says over.
+    /// Follows the database.
     fn reconcile(&mut self) {
         match self.membership.clone() {
             Membership::Starting => {}
@@ -416,7 +412,7 @@ impl Driver {
                 stopped: false,
                 leaving: None,
             });
-            // One of an earlier ownership first ends.
+            // The instance of an earlier generation must stop first.
             if driven.stopped || driven.local.generation() != generation {
                 continue;
             }
@@ -472,7 +468,6 @@ impl Driver {
         }
     }
 
-    /// Groups that this node owns, by the database.
     fn mine(&self) -> BTreeMap<String, Config> {
         let (me, incarnation) = (self.node.me(), self.node.incarnation());
         let db = self.node.db.read();
@@ -497,12 +492,12 @@ impl Driver {
         }
     }
 
-    /// Groups that have nothing here any more, as it should be.
+    /// Forgets the groups that have finished stopping.
     fn drop_ended(&mut self) {
         let finishing = self.finishing;
         let ended = |driven: &OwnedGroup| {
             let asked = driven.stopped && driven.local.is_quiet();
-            // One that was stopped before it was told of its resources has begun nothing.
+            // A group that was stopped before its first configuration has started nothing.
             asked || (driven.stopped && driven.config.is_none()) || (finishing && driven.local.release_done())
         };
         let before = self.driven.len();
@@ -510,7 +505,7 @@ impl Driver {
         self.stale |= before != self.driven.len();
     }
 
-    /// Hands something in to a group, and carries out what it wants.
+    /// Passes an input to a group, and executes its effects.
     pub(super) fn feed(&mut self, name: &str, input: Input) {
         let Some(driven) = self.driven.get_mut(name) else { return };
         let mut effects = Vec::new();
@@ -523,7 +518,7 @@ impl Driver {
         self.answer_failed_calls();
     }
 
-    /// Inputs that came about while others were carried out. A group's failures make it wait, so that comes to an end.
+    /// Feeds the inputs that effects have caused. This terminates, because a group waits after a failure.
     pub(super) fn feed_pending(&mut self) {
         while let Some((to, input)) = self.pending.pop_front() {
             if self.driven.get(&to.group).is_some_and(|driven| driven.local.generation() == to.generation) {
@@ -602,7 +597,6 @@ impl Driver {
         self.hosts.open(spec, adopt, own_host, lease_ms, &self.info, caller);
     }
 
-    /// Files that follow the resource come first.
     fn bring_online(&mut self, local: GroupCall, resource: String) {
         match Some(self.files(&local.group, &resource)).filter(|files| !files.is_empty()) {
             None => self.hosts.call(&resource, Entry::Online, Caller::Group(local, CallKind::Online)),
@@ -668,7 +662,7 @@ impl Driver {
         groups.quiet.send_if_modified(|was| std::mem::replace(was, quiet) != quiet);
     }
 
-    /// May what nobody drives be ended: is it known what is driven?
+    /// Whether it is safe to stop the resources that no group here manages.
     pub(super) fn knows_what_is_driven(&self) -> bool {
         match self.membership {
             Membership::Starting => false,

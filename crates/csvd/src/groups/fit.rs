@@ -15,7 +15,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 const READ_DEFINITIONS_EVERY: Duration = Duration::from_secs(30);
 /// Limits the work while the database changes all the time.
 const PAUSE: Duration = Duration::from_millis(20);
-/// With more, the VMs beyond are found out when they are started.
+/// Further VMs that cannot run here are detected when they are started.
 const LACKS_MAX: usize = 1000;
 
 /// The needs of a VM in one revision.
@@ -25,7 +25,7 @@ struct Needs {
     needs: Vec<Need>,
 }
 
-/// What only the file systems know. Finding it can hang, so a thread of its own does.
+/// What only the file systems know. Reading it can hang, so that has its own thread.
 #[derive(Debug, Default)]
 struct Files {
     missing: BTreeSet<PathBuf>,

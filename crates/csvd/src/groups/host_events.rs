@@ -1,4 +1,4 @@
-//! What hosts say, and that they say nothing more, goes to the groups.
+//! Passes the messages of resource hosts, and their loss, to the groups.
 
 use super::driver::{Driver, OwnedGroup};
 use super::hosts::{self, Call, HostId, Lost};
@@ -10,11 +10,11 @@ use csv_resource_host::protocol::{self, Found, FromHost, Stuck};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Driver {
-    /// Calls that failed before anybody heard of them.
+    /// Calls that failed before they reached a host.
     pub(super) fn answer_failed_calls(&mut self) {
         while let Some(failed) = self.hosts.failed.pop_front() {
             match failed.caller {
-                // It should be open, and is not: it is opened again. (Nothing is left to be closed.)
+                // The resource should be open and is not, so it is opened again.
                 Caller::Group(local, CallKind::Online | CallKind::Offline | CallKind::Terminate) => {
                     let resources = vec![failed.resource];
                     self.later(&local, Input::HostGone { resources, why: failed.why, culprit: None });
@@ -34,7 +34,7 @@ impl Driver {
         match said {
             FromHost::Welcome { .. } => {}
             FromHost::Beat { stuck } => {
-                // The host is killed for the first; the others are looked at in their next one.
+                // The first one has the host killed. The others show again in their next host.
                 if let Some(stuck) = stuck.into_iter().next() {
                     self.hung(&stuck);
                 }
@@ -132,13 +132,12 @@ impl Driver {
         }
     }
 
-    /// Groups that look after a resource of that name: its own, and one that it was in before and that has yet to close it.
+    /// The groups that manage a resource of this name: its own, and a previous one that has not closed it yet.
     fn groups_of(&self, resource: &str) -> Vec<(String, u64)> {
         let with = self.driven.iter().filter(|(_, driven)| driven.local.has(resource));
         with.map(|(name, driven)| (name.clone(), driven.local.generation())).collect()
     }
 
-    /// The group that has the resource in its list.
     fn group_of(&self, resource: &str) -> Option<(String, u64)> {
         let has = |driven: &OwnedGroup| {
             driven.config.as_ref().is_some_and(|config| config.resources.contains_key(resource))
@@ -170,7 +169,7 @@ impl Driver {
         self.report_host_gone(&of_host, why, None, false, &[]);
     }
 
-    /// Tells all groups that have something among these that nothing is known of it any more, but those that were told.
+    /// Notifies the groups of these resources that their state is unknown, except the groups in `told`.
     fn report_host_gone(
         &mut self,
         resources: &BTreeSet<String>,
@@ -195,7 +194,7 @@ impl Driver {
         }
     }
 
-    /// A host is gone, or given up.
+    /// A host has exited, or has timed out.
     pub(super) fn lose(&mut self, id: HostId, why: &str) {
         let Some(mut lost) = self.hosts.remove(id) else { return };
         if lost.culprit.is_none() {
@@ -237,7 +236,7 @@ impl Driver {
         self.report_host_gone(&lost.resources, why, None, true, &[]);
     }
 
-    /// Those of groups are told in one word with the rest.
+    /// The groups learn of their calls from one `HostGone`.
     fn forget_calls(&mut self, lost: &Lost, why: &str) {
         for resource in &lost.resources {
             self.leftovers.lost(resource, self.node.clock.boot_ms());

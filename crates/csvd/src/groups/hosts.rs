@@ -13,31 +13,27 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A host that has not answered for so long hangs as a whole.
+/// A host that has not responded for this long counts as hung.
 const SILENT_LIMIT: Duration = Duration::from_secs(30);
-/// Hosts that end within this time without a reason end for the same one.
+/// Unexplained exits within this time count as having one cause.
 const DEATHS_PERIOD: Duration = Duration::from_secs(600);
 
-/// Number of a host in this csvd.
 pub(super) type HostId = u64;
 
-/// A host.
 struct Link {
     name: String,
-    /// For one resource alone.
+    /// It has one resource only.
     own: bool,
     state: State,
-    /// When it said something last, or was asked first since.
+    /// When its last message arrived.
     heard: Instant,
 }
 
 enum State {
-    /// What is to be said when it is there.
     Starting(Vec<ToHost>),
     Up(Box<dyn HostProcess>),
 }
 
-/// A call under way.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) host: HostId,
@@ -46,7 +42,7 @@ pub(super) struct Call {
     opens: bool,
 }
 
-/// A call that failed at once.
+/// A call that failed immediately.
 #[derive(Debug)]
 pub(super) struct Failed {
     pub(super) resource: String,
@@ -54,15 +50,15 @@ pub(super) struct Failed {
     pub(super) why: String,
 }
 
-/// What went with a host.
+/// What was lost with a host.
 #[derive(Debug)]
 pub(super) struct Lost {
     pub(super) name: String,
-    /// For one resource alone.
+    /// It has one resource only.
     own: bool,
     pub(super) resources: BTreeSet<String>,
     pub(super) calls: Vec<Call>,
-    /// It was the only resource with something under way: the host ended because of it.
+    /// The only resource with a call in progress, which is blamed for the exit.
     pub(super) culprit: Option<String>,
 }
 
@@ -79,13 +75,13 @@ pub(super) struct Hosts {
     last_call: u64,
     /// The last number in a host's name.
     last_number: u64,
-    /// Hosts that ended for no reason that is known, by their resource; without a name, those for all.
+    /// Unexplained exits of hosts, by their resource. The empty name stands for the shared host.
     deaths: BTreeMap<String, Instant>,
     /// Since when every resource gets a host of its own.
     scatter: Option<Instant>,
     /// Hosts whose program has been replaced by an upgrade.
     outdated: BTreeSet<HostId>,
-    /// Calls that failed at once, for the driver to answer.
+    /// For the driver to answer.
     pub(super) failed: VecDeque<Failed>,
     /// The resources to pause when the lease expires.
     pub(super) pausable: BTreeSet<String>,
@@ -111,7 +107,7 @@ impl Hosts {
         }
     }
 
-    /// Finds the hosts of an earlier csvd. Returns what went wrong, for people.
+    /// Adopts the hosts of an earlier csvd. Returns the problems, as text.
     pub(super) fn adopt_all(&mut self, node: &NodeInfo) -> Vec<String> {
         let mut wrong = Vec::new();
         for name in self.launcher.list() {
@@ -121,7 +117,7 @@ impl Hosts {
             match self.launcher.adopt(id, &name, node) {
                 Ok(None) => {}
                 Ok(Some(host)) => self.take_over(id, &name, host),
-                // Its lease ends, and with it what it has; nothing else can be done without knowing its process.
+                // Its lease expires, which stops its resources. Nothing else is possible without its process.
                 Err(
                     error @ (ClientError::NoWelcome { .. } | ClientError::Io { .. } | ClientError::Gone(_)),
                 ) => {
@@ -140,7 +136,7 @@ impl Hosts {
             self.outdated.insert(id);
         }
         for snapshot in host.resources {
-            // Of two that have it open, the one where it is not offline counts; the other is of an earlier time.
+            // If two hosts have it open, the one in which it is offline is older.
             if snapshot.state != HostState::Offline || !self.places.contains_key(&snapshot.name) {
                 self.places.insert(snapshot.name.clone(), id);
                 self.opened.insert(snapshot.name.clone());
@@ -179,7 +175,7 @@ impl Hosts {
         }
     }
 
-    /// The host will not come up: what was asked of it failed.
+    /// The host has failed to start, and so have its calls.
     fn fail_calls(&mut self, id: HostId, why: &str) {
         let Some(lost) = self.remove(id) else { return };
         for call in lost.calls {
@@ -200,8 +196,7 @@ impl Hosts {
         id
     }
 
-    /// A host that was taken over from an earlier csvd, runs other software than is installed, has no call under way, and
-    /// only resources that `is_adoptable` accepts.
+    /// An idle host whose program was upgraded, and whose resources `is_adoptable` all accepts.
     pub(super) fn take_outdated(&mut self, is_adoptable: impl Fn(&str) -> bool) -> Option<HostId> {
         self.outdated.retain(|id| self.links.contains_key(id));
         let is_idle = |id: &&HostId| {
@@ -212,7 +207,6 @@ impl Hosts {
         idle.inspect(|id| _ = self.outdated.remove(id))
     }
 
-    /// Puts a message into a host's queue.
     fn send(&mut self, id: HostId, message: ToHost) {
         match self.links.get_mut(&id).map(|link| &mut link.state) {
             Some(State::Starting(queue)) => queue.push(message),
@@ -221,14 +215,13 @@ impl Hosts {
         }
     }
 
-    /// To everybody who is there.
     fn send_all(&mut self, message: &ToHost) {
         let up = |link: &Link| matches!(link.state, State::Up(_));
         let ids: Vec<HostId> = self.links.iter().filter(|(_, link)| up(link)).map(|(id, _)| *id).collect();
         ids.into_iter().for_each(|id| self.send(id, message.clone()));
     }
 
-    /// Everything may stay online for so long from now on.
+    /// Allows all resources to stay online for this long from now.
     pub(super) fn lease(&mut self, for_ms: u64) {
         let lease = self.lease_message(for_ms);
         // With an expired lease, a host that was slow to start could not adopt its resources.
@@ -242,12 +235,10 @@ impl Hosts {
         self.send_all(&lease);
     }
 
-    /// Is everybody there?
     pub(super) fn ping(&mut self) {
         self.send_all(&ToHost::Ping);
     }
 
-    /// Hosts that have not answered for too long.
     pub(super) fn silent(&self) -> Vec<HostId> {
         let silent =
             |link: &Link| matches!(link.state, State::Up(_)) && self.clock.since(link.heard) > SILENT_LIMIT;
@@ -260,7 +251,6 @@ impl Hosts {
         }
     }
 
-    /// Is that host one of those that count?
     pub(super) fn knows(&self, id: HostId) -> bool {
         self.links.contains_key(&id)
     }
@@ -271,7 +261,7 @@ impl Hosts {
         self.last_call
     }
 
-    /// Opens a resource where it is, or in a host of its own, or in the one for all.
+    /// Opens a resource in the host that has it, in one of its own, or in the shared one.
     pub(super) fn open(
         &mut self,
         spec: Spec,
@@ -288,7 +278,7 @@ impl Hosts {
             Some(id) => id,
             None => {
                 let id = self.start(own, node);
-                // Whatever is said next needs it.
+                // The following messages need a lease.
                 self.send(id, self.lease_message(lease_ms));
                 id
             }
@@ -298,7 +288,6 @@ impl Hosts {
         self.send(id, ToHost::Open { call, spec: Box::new(spec), adopt });
     }
 
-    /// Calls an entry point.
     pub(super) fn call(&mut self, resource: &str, entry: Entry, caller: Caller) {
         let Some(id) = self.places.get(resource).copied() else {
             let why = format!("resource {resource} is not open in any resource host on this node");
@@ -309,7 +298,6 @@ impl Hosts {
         self.send(id, ToHost::Call { call, name: resource.to_owned(), entry });
     }
 
-    /// Forgets a resource.
     pub(super) fn close(&mut self, resource: &str, caller: Caller) {
         let Some(id) = self.places.get(resource).copied() else {
             let why = "it is not open".to_owned();
@@ -320,7 +308,7 @@ impl Hosts {
         self.send(id, ToHost::Close { call, name: resource.to_owned() });
     }
 
-    /// Nobody waits any more for the call of that asker.
+    /// Cancels the call of this caller.
     pub(super) fn cancel(&mut self, is_it: impl Fn(&Caller) -> bool) {
         let found =
             self.calls.iter().find(|(_, call)| is_it(&call.caller)).map(|(call, of)| (*call, of.host));
@@ -329,7 +317,7 @@ impl Hosts {
         }
     }
 
-    /// Whoever asked from outside and does not wait any more: the resource need not go on.
+    /// Cancels the calls whose external caller no longer waits.
     pub(super) fn cancel_abandoned(&mut self) {
         let abandoned = |call: &Call| matches!(&call.caller, Caller::External(reply) if reply.is_closed());
         let found: Vec<(u64, HostId)> = self
@@ -352,7 +340,6 @@ impl Hosts {
         }
     }
 
-    /// An answer: whose it is.
     pub(super) fn answered(&mut self, call: u64, outcome: &Outcome) -> Option<Call> {
         let call = self.calls.remove(&call)?;
         match outcome {
@@ -367,12 +354,11 @@ impl Hosts {
         Some(call)
     }
 
-    /// Who waits for that call?
     pub(super) fn caller(&self, call: u64) -> Option<&Call> {
         self.calls.get(&call)
     }
 
-    /// It is open no more, unless somebody opens it again already.
+    /// The resource is closed, unless it is already being opened again.
     pub(super) fn left(&mut self, resource: &str) {
         if self.calls.values().any(|call| call.opens && call.resource == resource) {
             return;
@@ -385,7 +371,7 @@ impl Hosts {
         }
     }
 
-    /// The host is not there any more, or of no use: it is killed, and forgotten with everything that it had.
+    /// Kills a host, and forgets it with its resources and calls.
     pub(super) fn remove(&mut self, id: HostId) -> Option<Lost> {
         let link = self.links.remove(&id)?;
         if let State::Up(process) = link.state {
@@ -402,8 +388,8 @@ impl Hosts {
         Some(Lost { name: link.name, own: link.own, culprit, resources, calls })
     }
 
-    /// A host ended while nothing was asked of it. Once is chance; a host of its own that does so again has its only resource to
-    /// blame, and where it is the one for all, each gets a host of its own, so that the one at fault shows itself.
+    /// An idle host has exited. At the second time, the resource of an isolated host is blamed. If it is the shared host, each resource
+    /// gets one of its own, which reveals the faulty one.
     pub(super) fn died_again(&mut self, lost: &Lost) -> Option<String> {
         let Lost { own, resources, .. } = lost;
         let now = self.clock.now();
@@ -420,7 +406,6 @@ impl Hosts {
         self.scatter.is_some_and(|at| self.clock.since(at) < DEATHS_PERIOD)
     }
 
-    /// Resources that are open on this node.
     pub(super) fn open_resources(&self) -> impl Iterator<Item = &String> {
         self.places.keys()
     }
@@ -429,24 +414,22 @@ impl Hosts {
         self.places.contains_key(resource)
     }
 
-    /// What is open in a host.
     pub(super) fn resources_of(&self, id: HostId) -> BTreeSet<String> {
         self.places.iter().filter(|(_, place)| **place == id).map(|(name, _)| name.clone()).collect()
     }
 
-    /// The host of a resource, with all that it has.
+    /// The host of a resource, with all its resources.
     pub(super) fn neighbours(&self, resource: &str) -> Option<(HostId, BTreeSet<String>)> {
         let id = *self.places.get(resource)?;
         Some((id, self.resources_of(id)))
     }
 
-    /// Ends every host; what is online stays as it is.
+    /// Makes all hosts exit. Their resources keep running.
     pub(super) fn end_all(&mut self) {
         self.send_all(&ToHost::End);
     }
 }
 
-/// A failure of a call, in the protocol's words.
 pub(super) fn failed(why: String) -> Outcome {
     Outcome::Failed { why, retry: true, elsewhere: true }
 }

@@ -1,8 +1,7 @@
-//! A group that is about to arrive here while it runs: its resources are open here, and its virtual machines wait for their guests,
-//! before this node owns it. When it does, the owner's state machine finds them.
+//! Groups that are migrating to this node: their resources are open and their VMs wait, before this node owns them.
 //!
-//! Valid for as long as the database says that the group is on its way here, or is here under the next generation. What
-//! was opened for a move that is given up is a leftover, and ended as such.
+//! An entry lasts while the database has the group on its way here, or here under the next generation. After a cancelled migration, its
+//! resources are stopped as leftovers.
 
 use super::driver::Driver;
 use super::{Caller, GroupCall, Reply};
@@ -13,35 +12,32 @@ use csv_types::NodeId;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-/// For a guest that was sent to be here whole.
+/// For a guest that was sent to arrive completely.
 const ARRIVE_MS: u64 = 30_000;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Incoming {
-    /// Under which its present owner has it.
     pub(super) generation: u64,
-    /// Those that no group here looks after yet.
+    /// Those that no group here manages yet.
     pub(super) resources: BTreeSet<String>,
-    /// Machines whose guests stay paused.
+    /// The VMs whose guests stay paused.
     paused: BTreeSet<String>,
 }
 
-/// How far a virtual machine is that has arrived.
+/// The stages of resuming a VM that has arrived.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
     Open {
-        /// The guest stays paused.
         paused: bool,
     },
-    /// With what was found before, if that was not that it waits.
+    /// `found` is why the adoption did not find it online.
     Arrive {
         found: Option<String>,
     },
     Online,
 }
 
-/// Is the group on its way to that node, from an ownership of that generation?
+/// Whether this generation of the group is being released to that node.
 pub(super) fn comes(db: &ClusterDb, group: &str, generation: u64, to: NodeId) -> bool {
     db.groups.get(group).is_some_and(|group| {
         let releasing = matches!(&group.state, GroupState::Releasing { to: Some(node), .. } if *node == to);
@@ -118,7 +114,7 @@ impl Driver {
             .collect()
     }
 
-    /// Forgets moves that were given up.
+    /// Forgets cancelled migrations.
     pub(super) fn check_incoming(&mut self) {
         let me = self.node.me();
         let db = self.node.db.read();
@@ -128,7 +124,7 @@ impl Driver {
         });
     }
 
-    /// Moves to this node that an earlier csvd got ready for.
+    /// Finds the migrations to this node that an earlier csvd has prepared.
     pub(super) fn find_incoming(&mut self) {
         let me = self.node.me();
         let db = self.node.db.read();
@@ -148,8 +144,7 @@ impl Driver {
         }
     }
 
-    /// A machine that was online elsewhere, as the database has it, is not online here: its guest may have arrived, and
-    /// wait since a csvd or a host before this one ended.
+    /// A VM that the database has online is not online here. Its guest may have arrived, and wait since a restart of csvd or its host.
     pub(super) fn arrived_before(&mut self, local: &GroupCall, resource: &str, found: &str) -> bool {
         let config = self.driven.get(&local.group).and_then(|driven| driven.config.as_ref());
         let was_online = |of: &Resource| of.is_machine() && of.status.state == ResourceState::Online;
@@ -162,8 +157,8 @@ impl Driver {
         true
     }
 
-    /// A group that is here now opens a resource: is it a machine whose guest waits to go on? Only as long as the database has it
-    /// online, as a move leaves it: when the group has been assigned anew, what its guest's memory knows of the disks is old.
+    /// Whether this is a VM whose guest waits to be resumed. It must still be online in the database: after a reassignment, the guest's
+    /// memory no longer matches its disks.
     pub(super) fn arrives(&mut self, group: &str, resource: &str) -> Option<Step> {
         let driven = self.driven.get(group);
         let generation = driven.map(|driven| driven.local.generation());

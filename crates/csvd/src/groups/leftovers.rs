@@ -1,4 +1,4 @@
-//! Ends what is on this node and belongs to nobody here, as [`csv_cluster::groups::leftovers`] says.
+//! Stops the resources that no group on this node manages; drives [`csv_cluster::groups::leftovers`].
 
 use super::Caller;
 use super::driver::Driver;
@@ -16,7 +16,6 @@ impl Driver {
             || !self.leftovers.is_empty()
     }
 
-    /// Begins to end what nobody looks after.
     pub(super) fn end_leftovers(&mut self) {
         if !self.knows_what_is_driven() {
             return;
@@ -44,7 +43,7 @@ impl Driver {
         }
     }
 
-    /// Resources of the database of which a host has left a note.
+    /// The resources for which a host has left a state file.
     fn find_notes(&self) -> BTreeSet<String> {
         let db = self.node.db.read();
         let run_dir = &self.node.config.run_dir;
@@ -74,7 +73,7 @@ impl Driver {
                 let lease_ms = self.lease_ms();
                 self.hosts.open(spec, false, false, lease_ms, &self.info, Caller::Leftover(Step::Open));
             }
-            // It was removed, which it only is when it is offline.
+            // It was removed, which requires it to be offline.
             None => self.leftovers.spare(resource),
         }
     }

@@ -1,4 +1,4 @@
-//! Connections to the screens and serial lines of this node's guests. csvd carries their bytes and reads nothing into them.
+//! Connections to the screens and serial lines of this node's guests. csvd passes their bytes on without interpreting them.
 
 use super::Groups;
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 /// Nothing waits longer for a guest.
 pub(super) const STEP_LIMIT: Duration = Duration::from_secs(10);
-/// A line from which nobody reads for so long is closed.
+/// A line that is not read for this long is closed.
 const IDLE_LIMIT: Duration = Duration::from_secs(30);
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 const LINES_MAX: usize = 32;
@@ -71,7 +71,7 @@ impl Line {
 #[derive(Debug, Default)]
 pub(super) struct Lines(Mutex<BTreeMap<Uuid, Arc<Line>>>);
 
-/// QEMU would make a second user of a serial line wait, and pass his input to the guest when the first has left.
+/// QEMU would make a second user of a serial line wait, and pass that input to the guest when the first has left.
 fn check_free(open: &BTreeMap<Uuid, Arc<Line>>, serial_of: Option<&String>) -> Result<()> {
     match serial_of.filter(|vm| open.values().any(|line| line.serial_of.as_ref() == Some(vm))) {
         Some(vm) => bail!(
@@ -126,7 +126,7 @@ impl Lines {
 }
 
 impl Lines {
-    /// Answers with what was read, in Base64.
+    /// Returns what was read, in Base64.
     pub(super) async fn execute(self: &Arc<Self>, groups: &Groups, step: LineStep) -> Result<String> {
         match step {
             LineStep::Open { id, machine, kind } => {

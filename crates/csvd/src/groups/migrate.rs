@@ -1,23 +1,17 @@
-//! Moves the virtual machines of a group to another node while they run. One task per move, on the owner.
+//! Live migration of a group's VMs. Each migration is one task on the owner.
 //!
 //! ```text
-//!   owner                                             target
-//!   what is the hardware?
-//!   Prepare ───────────────────────────────────────>  opens everything, brings online what several nodes may have,
-//!           <─────────────────────────────── where    and has a QEMU wait for each guest
-//!   sends guest after guest
-//!   tells the database: the group has moved ═══════>  sees that it owns the group: the guests go on
-//!   sees that it does not own the group any more:
-//!   ends what is left
+//!   owner                                       target
+//!   Prepare, with the hardware ──────────────>  opens the resources, starts the shared ones,
+//!           <───────────────────────── address  and has a QEMU wait for each guest
+//!   sends the guests, one at a time
+//!   proposes GroupMigrated ══════════════════>  owns the group, and resumes the guests
+//!   stops what is left
 //! ```
 //!
-//! At most one end runs a guest at any moment: the target lets it go on only as owner, and the owner gives it up by the
-//! same log entry. The guest stands still from the end of its transfer until then.
-//!
-//! Failure. Whatever fails before the log entry: guests that were sent are taken back, the target is told, the database hears
-//! that the group stays. The log entry's outcome is not known: asked for until it is. The owner dies: the target's
-//! guests wait until the group is assigned anew. csvd starts anew in between: this begins from the start, and finds by the
-//! guest's state what was done already.
+//! A guest never runs at both ends: it is paused from the end of its transfer, and one log entry moves the ownership. After a failure
+//! before that entry, the guests are taken back. An unknown outcome is repeated until it is known. If the owner dies, the guests wait on
+//! the target until the group is reassigned. A restarted csvd begins again, and learns from each guest's state what was done.
 
 use super::service::{GroupRequest, GroupService, PREPARE_LIMIT, QUICK, SEND_LIMIT};
 use super::{Groups, Message};
@@ -32,14 +26,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const PROPOSE_LIMIT: Duration = Duration::from_secs(5);
-/// Between two words for guests that were sent; several times in the minute after which they would count as lost.
+/// A guest that was sent counts as lost after a minute without a `hold`.
 const HOLD_EVERY: Duration = Duration::from_secs(10);
-/// For a guest to be back that was sent: libvirt's has to come all the way.
+/// A libvirt guest has to migrate all the way back.
 const BACK_LIMIT: Duration = SEND_LIMIT;
-/// Between two tries to tell what became of the move.
+/// Between attempts to record the outcome.
 const TELL_AGAIN: Duration = Duration::from_millis(500);
 
-/// What is to be moved.
 #[derive(Debug, Clone)]
 pub(super) struct Order {
     pub(super) group: String,
@@ -68,9 +61,8 @@ impl Migration {
         self.service.ask(self.order.to, request, limit).await
     }
 
-    /// The task.
     pub(super) async fn run(self) {
-        // That was meant for a move before this one.
+        // Such a cancellation was meant for an earlier migration.
         self.groups.cancelled_moves.send_if_modified(|groups| groups.remove(&self.order.group));
         let failed_target = self.migrate().await.is_err().then_some(self.order.to);
         let (group, generation) = (self.order.group.clone(), self.order.generation);
@@ -92,19 +84,19 @@ impl Migration {
         }
     }
 
-    /// Guests that were sent stand still for as long as others of the group are under way, and nobody takes them for lost.
+    /// Keeps the guests that were sent paused while the others are in transfer.
     async fn hold(&self, sent: &Mutex<Vec<String>>) -> Infallible {
         loop {
             tokio::time::sleep(HOLD_EVERY).await;
             let machines = sent.lock().clone();
             for machine in machines {
-                // Refused by one that has been taken back meanwhile.
+                // A guest that was taken back meanwhile refuses it.
                 let _held = self.groups.control(&machine, "hold", json!({}), HOLD_EVERY).await;
             }
         }
     }
 
-    /// After this every guest stands still here, and is whole at the other end.
+    /// Afterwards every guest is paused here, and complete on the target.
     async fn send_all(&self, sent: &Mutex<Vec<String>>) -> Result<(), String> {
         for machine in &self.order.machines {
             let progress = MoveProgress {
@@ -116,7 +108,7 @@ impl Migration {
             let sent_one = tokio::select! {
                 biased;
                 why = self.cancellation() => {
-                    // Nobody waits for the transfer any more, which ends it; a connection to a machine without power lasts for long.
+                    // Dropping the transfer cancels it. A connection to a host without power would last long.
                     Err(why)
                 }
                 sent_one = self.send_one(machine) => sent_one,
@@ -131,7 +123,7 @@ impl Migration {
     async fn send_one(&self, machine: &str) -> Result<(), String> {
         let status = self.service.guest_status(machine).await?;
         if status.has_left() {
-            // A csvd before this one has sent it.
+            // An earlier csvd has sent it.
             let arrived = GroupRequest::HasArrived { machine: machine.to_owned() };
             if self.ask_target(arrived, QUICK).await == Ok(Value::Bool(true)) {
                 return Ok(());
@@ -156,7 +148,7 @@ impl Migration {
         Ok(())
     }
 
-    /// Waits until the move is cancelled, or its target is down or stopping, and says which.
+    /// Waits until the migration is cancelled, or its target is down or stopping. Returns the reason.
     async fn cancellation(&self) -> String {
         let (mut cancelled_moves, mut changes) =
             (self.groups.cancelled_moves.subscribe(), self.node.db.changes());
@@ -185,7 +177,7 @@ impl Migration {
         })
     }
 
-    /// Is every guest still as it was sent: standing still here, and whole there?
+    /// Checks that every guest is still paused here, and complete on the target.
     async fn all_sent(&self) -> Result<(), String> {
         for machine in &self.order.machines {
             let status = self.service.guest_status(machine).await?;
@@ -203,7 +195,7 @@ impl Migration {
         Ok(())
     }
 
-    /// The database is told that the group has moved, until it is known whether it has.
+    /// Proposes the change of owner until its outcome is known.
     async fn hand_over(&self) -> Result<(), ()> {
         if let Err(why) = self.all_sent().await {
             return self.stay(&why).await;
@@ -213,7 +205,7 @@ impl Migration {
         loop {
             match self.service.proposer.propose(command.clone(), PROPOSE_LIMIT).await {
                 Ok(_) => return Ok(()),
-                // The leader may have refused since it had been done, which this node may have yet to hear.
+                // The refusal may mean that an earlier attempt was applied, which this node may not know yet.
                 Err(Failed::Refused(_)) if !self.service.proposer.catch_up().await => {
                     if self.node.is_stopping() {
                         return Err(());
@@ -221,7 +213,7 @@ impl Migration {
                     tokio::time::sleep(TELL_AGAIN).await;
                 }
                 Err(Failed::Refused(refused)) if !self.owns() => {
-                    // It had been done, or somebody else has the group: there is nothing to take back here.
+                    // The group has moved, or was reassigned, so there is nothing to take back.
                     tracing::debug!(group = self.order.group, %refused, "the move was told already, or is void");
                     return Ok(());
                 }
@@ -240,7 +232,7 @@ impl Migration {
         })
     }
 
-    /// The move failed: guests go on here, and everybody hears of it.
+    /// The migration has failed: resumes the guests here, and informs the target and the database.
     async fn stay(&self, why: &str) -> Result<(), ()> {
         for machine in &self.order.machines {
             let status = self.service.guest_status(machine).await;
@@ -257,7 +249,7 @@ impl Migration {
         }
         let cancel =
             GroupRequest::Cancel { name: self.order.group.clone(), generation: self.order.generation };
-        // Where it is not heard the database tells the same.
+        // A target that misses this learns it from the database.
         let _heard = self.ask_target(cancel, QUICK).await;
         let (name, generation, node) = (self.order.group.clone(), self.order.generation, self.node.me());
         let command = Command::GroupReleaseCancelled { name, generation, node, reason: why.to_owned() };

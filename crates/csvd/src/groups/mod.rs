@@ -1,24 +1,16 @@
-//! Groups on this node: drives [`csv_cluster::groups::local::LocalGroup`] for every group that this node owns, and the resource
-//! hosts in which their resources run.
+//! The groups on this node: drives a [`csv_cluster::groups::local::LocalGroup`] for each one that it owns, and their resource hosts.
 //!
 //! ```text
 //!  database ──changes──> driver (one thread) ──effects──> hosts ──> csv-rhs
 //!     ^                    │  ^                              │
-//!     └── teller <─────────┘  └──────── answers, failures ───┘
-//!  leader of a move: migrate (a task per group) ──verbs──> driver here, and that of the other node
+//!     └── status <─────────┘  └──────── replies, failures ───┘
 //! ```
 //!
-//! Level-triggered like the rest of the engine: the driver compares what the database says with what it drives, and the
-//! teller what the driver sees with what the database says. A lost answer or a crash is made up for in the next round.
-//!
-//! * **Lease.** Hosts keep what they have online only while this node is in contact with the majority, up to the same moment at
-//!   which csvfs stops its I/O ([`crate::node::LocalNode::contact_limit`]).
-//! * **A csvd that starts** finds hosts and what they have, and acts only when its database has everything that was
-//!   decided until then: what an old one says would start what runs elsewhere by now.
-//! * **What nobody owns here is ended**: resources that are open in a host, or that a host has left a note of, and whose
-//!   group is not driven here and is not about to arrive.
-//! * **Volumes.** A resource starts only when the volumes that hold its files are available here (`needs`).
-//! * This node takes a new incarnation only when nothing of any group runs ([`Groups::is_quiet`]).
+//! * **Lease.** Hosts keep resources online only while this node has quorum, and stop them when csvfs stops its I/O.
+//! * **A new csvd** adopts the hosts, and acts only when its database is current. A stale one could start what runs elsewhere.
+//! * **Leftovers**, which belong to no group that is here or about to arrive, are stopped.
+//! * **Volumes.** A resource starts only when the volumes with its files are available here (`needs`).
+//! * This node takes a new incarnation only when no resource runs ([`Groups::is_quiet`]).
 
 pub(crate) mod availability;
 mod checkpoints;
@@ -69,62 +61,81 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 
-/// Messages to the driver that wait.
 const MESSAGES_MAX: usize = 8192;
-/// For what belongs to no group that is driven here. A node that has not found its cluster cannot tell that there is nothing.
+/// For leftovers to stop. A node that has not found its cluster cannot tell that there are none.
 const REST_LIMIT: Duration = Duration::from_secs(30);
-/// For everything to be ended at once, when good order took too long.
+/// For all resources to be terminated, after a graceful stop has timed out.
 const STOP_LIMIT: Duration = Duration::from_secs(20);
 
-/// Who hears the answer of something that was asked from outside the driver.
+/// For the result of a request from outside the driver.
 type Reply = oneshot::Sender<Result<Value, String>>;
 
-/// What the driver hears.
 enum Message {
-    /// Something may have changed.
     Wake,
-    /// A resource host says something.
-    Host { id: HostId, event: HostEvent },
-    /// A host was started, or could not be.
-    HostUp { id: HostId, result: processes::Started },
-    /// Something is asked of a resource.
-    Ask { what: Request, reply: Reply },
+    Host {
+        id: HostId,
+        event: HostEvent,
+    },
+    HostUp {
+        id: HostId,
+        result: processes::Started,
+    },
+    Ask {
+        what: Request,
+        reply: Reply,
+    },
     /// A group is about to arrive here, under the generation after this one.
     Expect {
         group: String,
         generation: u64,
-        /// A machine of it whose guest is paused, and stays so.
+        /// A VM whose guest is paused, and stays so.
         paused: Option<String>,
         reply: Reply,
     },
     /// A step of the preparation for that group, which is refused once the group is no longer expected.
-    Prepare { group: String, generation: u64, what: Request, reply: Reply },
-    /// It does not arrive.
-    CancelExpect { group: String, generation: u64 },
-    /// The database has all that was decided before it was asked.
+    Prepare {
+        group: String,
+        generation: u64,
+        what: Request,
+        reply: Reply,
+    },
+    CancelExpect {
+        group: String,
+        generation: u64,
+    },
+    /// Whether the database has been confirmed to be current.
     CaughtUp(bool),
-    /// Files of a resource were put in place, or could not be.
-    Restored { group: String, generation: u64, call: u64, result: Result<(), String> },
-    /// Files of a resource were saved, after which this may be handed in.
-    Saved { group: String, generation: u64, input: Box<Input> },
-    /// A move is over, for the engine's part.
-    MoveEnded { group: String, generation: u64, failed_target: Option<csv_types::NodeId> },
-    /// Takes everything offline in good order, whatever the database says, and starts nothing more.
+    /// The checkpoints of a resource were installed, or could not be.
+    Restored {
+        group: String,
+        generation: u64,
+        call: u64,
+        result: Result<(), String>,
+    },
+    /// The checkpoints of a resource were saved, so the group may have this input.
+    Saved {
+        group: String,
+        generation: u64,
+        input: Box<Input>,
+    },
+    MoveEnded {
+        group: String,
+        generation: u64,
+        failed_target: Option<csv_types::NodeId>,
+    },
+    /// Takes everything offline gracefully, regardless of the database, and starts nothing more.
     Finish,
-    /// The same, without good order.
+    /// Terminates everything.
     Stop(String),
 }
 
-/// See [`Message::Ask`].
 #[derive(Debug)]
 enum Request {
-    /// Opens it.
     Open { spec: Box<Spec>, own_host: bool },
-    /// Calls an entry point.
     Call { resource: String, entry: Entry },
 }
 
-/// A call of the owner's state machine.
+/// A call of a group's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct GroupCall {
     group: String,
@@ -132,7 +143,6 @@ struct GroupCall {
     call: u64,
 }
 
-/// What a call is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CallKind {
     Open,
@@ -143,37 +153,31 @@ enum CallKind {
     Close,
 }
 
-/// Who asked something of a host.
+/// Who gets the reply to a call.
 #[derive(Debug)]
 enum Caller {
-    /// A group.
     Group(GroupCall, CallKind),
-    /// A group that has arrived here running: its resource is opened, then waited for, then looked after.
+    /// A group that has migrated here: its VM is opened, awaited and then resumed.
     Arrival(GroupCall, incoming::Step),
-    /// Nobody: it is ended.
     Leftover(csv_cluster::groups::leftovers::Step),
-    /// The driver, for a guest that it holds.
+    /// The driver, which pauses a guest.
     Pause,
-    /// Somebody outside.
     External(Reply),
-    /// Nobody waits.
     Nobody,
 }
 
-/// What the teller brings into the database.
+/// What the driver sees of a group, for [`status`] to publish.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Observed {
     generation: u64,
     state: csv_cluster::db::GroupState,
     resources: BTreeMap<String, csv_cluster::db::ResourceStatus>,
-    /// Nothing of it is here any more, as it was asked.
+    /// It was to be released, and nothing of it is left here.
     released: bool,
 }
 
-/// See the module.
 pub(crate) struct Groups {
     messages: SyncSender<Message>,
-    /// Until the driver has it.
     inbox: Mutex<Option<Receiver<Message>>>,
     observed: Mutex<BTreeMap<String, Observed>>,
     observed_changed: Notify,
@@ -181,7 +185,6 @@ pub(crate) struct Groups {
     quiet: watch::Sender<bool>,
     /// Nothing is left here but paused guests.
     halted: AtomicBool,
-    /// [`Groups::stop_all`] was called.
     finishing: AtomicBool,
     /// The groups of paused guests, for this node's report.
     paused: Mutex<BTreeMap<String, u64>>,
@@ -191,9 +194,9 @@ pub(crate) struct Groups {
     driving: watch::Sender<bool>,
     /// Groups that wait for a volume, for this node's report.
     waiting: Mutex<BTreeSet<String>>,
-    /// What moves while it runs, by group.
+    /// The live migrations in progress, by group.
     moving: Mutex<BTreeMap<String, MoveProgress>>,
-    /// Groups among those whose move an administrator has cancelled.
+    /// The groups whose live migration is to be cancelled.
     cancelled_moves: watch::Sender<BTreeSet<String>>,
 }
 
@@ -224,7 +227,7 @@ impl Groups {
         NodeReport { waiting_groups, paused_groups, ready_groups, ..NodeReport::default() }
     }
 
-    /// The driver looks again. When its queue is full it does so anyhow.
+    /// Starts a round of the driver. With a full queue it runs one anyway.
     pub(crate) fn wake(&self) {
         let _full = self.messages.try_send(Message::Wake);
     }
@@ -235,7 +238,6 @@ impl Groups {
             .map_err(|_| "csvd is too busy with resource operations; try again".to_owned())
     }
 
-    /// Sends a request to the driver, and waits for its reply.
     async fn ask(&self, request: impl FnOnce(Reply) -> Message, limit: Duration) -> Result<Value, String> {
         let (reply, answer) = oneshot::channel();
         self.send(request(reply))?;
@@ -258,7 +260,7 @@ impl Groups {
         self.ask(|reply| Message::Ask { what, reply }, limit).await
     }
 
-    /// Is nothing of any group left on this node, apart from paused guests?
+    /// Whether nothing of any group is left on this node, apart from paused guests.
     pub(crate) fn is_quiet(&self) -> bool {
         self.halted.load(Ordering::Acquire)
     }
@@ -268,17 +270,15 @@ impl Groups {
         !*self.quiet.borrow()
     }
 
-    /// Whether [`Groups::stop_all`] was called.
     pub(crate) fn is_finishing(&self) -> bool {
         self.finishing.load(Ordering::Acquire)
     }
 
-    /// How far the move of a group has come, if it moves while it runs.
     pub(crate) fn progress(&self, group: &str) -> Option<MoveProgress> {
         self.moving.lock().get(group).cloned()
     }
 
-    /// Takes everything offline: in good order within the limit, at once after that. Nothing is started any more.
+    /// Takes everything offline, gracefully within the limit and by force after it. Nothing is started any more.
     pub(crate) async fn stop_all(&self, limit: Duration) {
         let (mut quiet, mut driving) = (self.quiet.subscribe(), self.driving.subscribe());
         self.finishing.store(true, Ordering::Release);
@@ -307,7 +307,6 @@ async fn answered(
     }
 }
 
-/// Starts the driver and its tasks.
 pub(crate) fn start(
     service: Arc<GroupService>,
     volumes: Sources,

@@ -18,7 +18,6 @@ const LOOKUP_LIMIT: Duration = Duration::from_secs(10);
 /// How often the files of a resource that should run and does not are looked up again: a link may have been changed.
 const LOOKUP_AGAIN: Duration = Duration::from_secs(5);
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Needs {
     availability: Availability,
@@ -57,7 +56,6 @@ struct Lookup {
     used: BTreeSet<Used>,
 }
 
-/// Do the two name the same files?
 pub(super) fn has_same_files(one: &Resource, other: &Resource) -> bool {
     (&one.kind, &one.properties, &one.checkpoints) == (&other.kind, &other.properties, &other.checkpoints)
 }

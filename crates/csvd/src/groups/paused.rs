@@ -1,4 +1,4 @@
-//! Carries out the decisions of [`csv_cluster::groups::paused`].
+//! Drives [`csv_cluster::groups::paused`].
 
 use super::driver::Driver;
 use super::{Caller, Reply};
@@ -48,7 +48,6 @@ impl Driver {
         }
     }
 
-    /// Runs after each change of the database.
     pub(super) fn review_paused(&mut self) {
         let (me, db) = (self.node.me(), self.node.db.read());
         let stale = self.paused.release_stale(&db, me);

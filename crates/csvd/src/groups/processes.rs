@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
-/// Messages on their way to one host. A host that has not read so many is as good as gone.
+/// A host that leaves this many messages unread is killed.
 const QUEUE: usize = 8192;
-/// For the process of a former host to be gone.
+/// For a process to exit.
 const GONE_LIMIT: Duration = Duration::from_secs(5);
 
 /// A host's events and the result of its start arrive as [`Message`]s under its `id`.
@@ -129,10 +129,9 @@ impl HostProcess for Process {
     }
 }
 
-/// For a host to end everything.
+/// For a host to stop its resources.
 const END_LIMIT: Duration = Duration::from_secs(15);
-/// Ends every resource host of this machine's former life, with what it has online. Before a new life begins under another name
-/// or number: nobody would tell those hosts when they must end.
+/// Stops all hosts and their resources, before this host becomes another node or none. No csvd would manage their leases.
 pub(crate) fn stop_previous_hosts(run_dir: &Path) {
     let nobody = NodeInfo {
         cluster: String::new(),

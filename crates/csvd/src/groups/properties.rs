@@ -1,7 +1,7 @@
-//! Checks what an administrator says of a resource, before the cluster hears it: the database knows no types.
+//! Checks a resource's properties before they are proposed, because the database knows no types.
 //!
-//! Types of csvfs, systemd units and OCF agents are asked here; what this node does not have, another one may. A type from a
-//! shared library is checked by what the database says of it: a library is loaded into resource hosts only.
+//! Built-in types, systemd units and OCF agents are checked here, or on another node if this one lacks them. A library's type is checked by
+//! its record in the database, because only resource hosts load libraries.
 
 use super::service::{GroupRequest, GroupService};
 use anyhow::{Context, Result, anyhow, bail};
@@ -14,23 +14,18 @@ use csv_types::input;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// For another node to check.
 const ASK_LIMIT: Duration = Duration::from_secs(10);
 
-/// Intervals of a library's type, where the resource does not say; see `include/csv_resource.h`.
+/// The default intervals of a library's type; see `include/csv_resource.h`.
 const LIBRARY_LOOKS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 
-/// How a check went.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) enum Checked {
     Good,
-    /// Everything that is wrong.
     Wrong(Vec<String>),
-    /// This node does not have the type.
     NotHere(String),
 }
 
-/// Checks properties against a type of this node.
 pub(super) fn check_here(kind: &str, properties: &BTreeMap<String, String>) -> Checked {
     let found = match types::find(kind, None) {
         Ok(found) => found,
@@ -45,7 +40,6 @@ pub(super) fn check_here(kind: &str, properties: &BTreeMap<String, String>) -> C
     }
 }
 
-/// What the database knows of a library's type.
 fn of_library(library: &LibraryType) -> TypeInfo {
     let property = |(name, required): (&String, &bool)| Property {
         name: name.clone(),
@@ -67,7 +61,6 @@ fn of_library(library: &LibraryType) -> TypeInfo {
     }
 }
 
-/// All types, or one.
 pub(crate) fn describe(db: &ClusterDb, kind: Option<&str>) -> Result<Vec<TypeInfo>> {
     let Some(kind) = kind else {
         let builtin = types::builtin().into_iter().map(|known| known.info());
@@ -83,7 +76,7 @@ pub(crate) fn describe(db: &ClusterDb, kind: Option<&str>) -> Result<Vec<TypeInf
     }
 }
 
-/// The type and all properties of the resource as a command would have it, if it says something of them.
+/// The type and all properties that the resource would have, if the command sets any.
 fn to_check(db: &ClusterDb, command: &Command) -> Option<(String, BTreeMap<String, String>)> {
     if let Command::ResourceAdd { resource } = command {
         return Some((resource.kind.clone(), resource.properties.clone()));
@@ -132,7 +125,6 @@ pub(crate) fn complete_new(db: &ClusterDb, command: &mut Command) {
     }
 }
 
-/// Refuses an address that is in use.
 pub(crate) fn check_addresses(db: &ClusterDb, command: &Command) -> Result<()> {
     let (Command::ResourceAdd { resource: NewResource { name, .. } } | Command::ResourceSet { name, .. }) =
         command
@@ -144,7 +136,7 @@ pub(crate) fn check_addresses(db: &ClusterDb, command: &Command) -> Result<()> {
     checked.map_err(|problem| anyhow!("{}. {}", problem.detail, problem.next.trim_end_matches('.')))
 }
 
-/// Refuses what a resource's type does not take.
+/// Refuses properties that the resource's type does not accept.
 pub(crate) async fn check_resource(service: &GroupService, command: &Command) -> Result<()> {
     let (kind, properties, library) = {
         let db = service.node.db.read();

@@ -1,11 +1,8 @@
-//! A group leaves this node, by order of the database: how its virtual machines go, and what is begun for that.
+//! Starts the release of a group that the database moves away from this node.
 //!
-//! * Shutdown: everything is taken offline in good order.
-//! * Quick: the same, but virtual machines are saved.
-//! * Live: what runs moves by a task of its own ([`super::migrate`]), while the group is looked after as always. Where that cannot
-//!   be (something that is neither a virtual machine nor on several nodes at once is in the group), Quick.
-//!
-//! The engine waits before it repeats a failed live move to the same node.
+//! * Shutdown: the resources are taken offline gracefully.
+//! * Quick: the same, but VMs are saved.
+//! * Live: [`super::migrate`] moves the VMs. Quick is used instead if the group has a resource that is neither a VM nor shared.
 
 use super::driver::Driver;
 use super::{Caller, migrate};
@@ -18,10 +15,10 @@ use serde_json::json;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// After a live move failed, before the engine begins another one by itself.
+/// Between a failed live migration and the next automatic one to the same node.
 const AGAIN: Duration = Duration::from_secs(30);
 
-/// Virtual machines of a group that can move while they run, or why the group cannot.
+/// The VMs to migrate, or why the group cannot be migrated live.
 fn machines(config: &Config) -> Result<Vec<String>, String> {
     if let Some(why) = csv_api_server::guest::live_obstacle(config.resources.values()) {
         return Err(why);
@@ -33,7 +30,7 @@ fn machines(config: &Config) -> Result<Vec<String>, String> {
 }
 
 impl Driver {
-    /// Begins what the database wants, once per order.
+    /// Acts once per release.
     pub(super) fn begin_release(&mut self, name: &str) {
         let Some(driven) = self.driven.get(name) else { return };
         let Some(config) = driven.config.clone() else { return };
@@ -43,7 +40,7 @@ impl Driver {
             }
             return;
         };
-        // One order may come right behind another that was given up.
+        // A release may directly follow one that was cancelled.
         let order = config.group.since_unix_ms;
         if driven.leaving == Some(order) {
             return;
@@ -54,7 +51,7 @@ impl Driver {
             (Some(_) | None, MoveKind::Live | MoveKind::Quick | MoveKind::Shutdown) => None,
         };
         match live {
-            // It is tried again when its time has come.
+            // It is retried after a pause.
             Some((to, Ok(_))) if cause != MoveCause::Order && self.has_failed_lately(name, to) => return,
             Some((to, Ok(machines))) => self.go_live(&config, to, machines),
             Some((to, Err(why))) => {
@@ -81,7 +78,7 @@ impl Driver {
                 .all(|node| db.nodes.get(node).is_some_and(|node| node.receives_guests()))
     }
 
-    /// Does a group wait for another try whose time has come?
+    /// Whether the pause after a failed migration has just ended.
     pub(super) fn waits_to_move(&mut self) -> bool {
         let before = self.moves_failed.len();
         self.moves_failed.retain(|_, at| self.node.clock.since(*at) < AGAIN);
@@ -115,7 +112,7 @@ impl Driver {
                 .filter(|resource| resource.is_machine() && resource.status.state == ResourceState::Online);
             for machine in machines {
                 let (verb, arguments) = ("save".to_owned(), json!({}));
-                // In the queue before going offline; where it cannot be saved it is shut down.
+                // Queued before the stop. A VM that cannot be saved is shut down.
                 self.hosts.call(&machine.name, Entry::Control { verb, arguments }, Caller::Nobody);
             }
         }
@@ -148,7 +145,6 @@ impl Driver {
         }
     }
 
-    /// A virtual machine tells how far it is.
     pub(super) fn move_progress(&self, resource: &str, text: String) {
         let mut moving = self.groups.moving.lock();
         if let Some(progress) = moving.values_mut().find(|progress| progress.resource == resource) {
@@ -157,7 +153,6 @@ impl Driver {
     }
 }
 
-/// The number before the first per cent sign.
 fn percent_in(text: &str) -> Option<u8> {
     let before = text.split_once('%')?.0.trim_end();
     before.rsplit(' ').next()?.parse().ok()

@@ -20,75 +20,59 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// For verbs that only look or switch.
+/// For verbs that only query or switch.
 pub(super) const QUICK: Duration = Duration::from_secs(30);
-/// For the other node to have everything ready.
 pub(super) const PREPARE_LIMIT: Duration = Duration::from_secs(120);
-/// For a guest's memory to go over; the machine itself gives up earlier when nothing moves.
+/// For the transfer of a guest's memory. The VM itself aborts one that stalls.
 pub(super) const SEND_LIMIT: Duration = Duration::from_secs(7200);
 
-/// For what a resource does on request; csvctl waits a little longer.
+/// For a verb. csvctl waits a little longer.
 const CONTROL_LIMIT: Duration = Duration::from_secs(150);
 const ASK_LIMIT: Duration = Duration::from_secs(5);
 
-/// For the database here to have what its asker has seen.
+/// For this node's database to show the migration.
 const SEE_LIMIT: Duration = Duration::from_secs(5);
 
-/// What the owner asks the target.
+/// A request to the owner of a group, or to the target of its migration. A `generation` is the owner's.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "group", rename_all = "kebab-case")]
 pub(crate) enum GroupRequest {
-    /// Get ready for a group and wait for one of its guests. Answered with where (`uri`).
+    /// Prepares for a group, and waits for one of its guests. The reply has the `uri`.
     Prepare {
-        /// The group.
         name: String,
-        /// Under which its owner has it.
         generation: u64,
-        /// The virtual machine.
         machine: String,
-        /// What it is made of.
         hardware: Value,
-        /// The guest is paused, and stays so.
         paused: bool,
     },
-    /// Has the guest arrived whole? Answered with true or false.
+    /// The reply is true or false.
     HasArrived {
-        /// The virtual machine.
         machine: String,
     },
-    /// The group does not come.
+    /// The migration was cancelled.
     Cancel {
-        /// The group.
         name: String,
-        /// Under which its owner has it.
         generation: u64,
     },
     /// The entry point `control` of a resource.
     Control {
-        /// The resource.
         resource: String,
-        /// What to do.
         verb: String,
-        /// With what.
         arguments: Value,
     },
-    /// How far is the move of a group?
     Progress {
-        /// The group.
         name: String,
     },
-    /// End the move of a group, unless its last guest has been sent.
-    GiveUp { name: String },
-    /// Use the screen or the serial line of a guest.
+    /// Cancels a migration, unless its last guest has been sent.
+    GiveUp {
+        name: String,
+    },
     Line {
-        /// What to do.
         step: LineStep,
     },
-    /// Check properties of a resource type that the asker does not have.
+    /// For a type that the caller lacks.
     CheckProperties {
-        /// The type.
         kind: String,
-        /// Name to value.
         properties: std::collections::BTreeMap<String, String>,
     },
 }
@@ -115,7 +99,7 @@ impl GroupService {
         GroupService { node, proposer, groups, checkpoints, peers, routes, lines: Arc::default() }
     }
 
-    /// Asks another node, or this one.
+    /// `node` may be this one.
     pub(crate) async fn ask(
         &self,
         node: NodeId,
@@ -129,7 +113,6 @@ impl GroupService {
         self.peers.ask::<Result<Value, String>>(node, NodeRequest::Group { request }, limit).await?
     }
 
-    /// What another node asks.
     pub(crate) async fn answer(&self, request: GroupRequest) -> Result<Value, String> {
         match request {
             GroupRequest::Prepare { name, generation, machine, hardware, paused } => {
@@ -170,7 +153,6 @@ impl GroupService {
         }
     }
 
-    /// See `request::Control`.
     pub(crate) async fn control_resource(
         &self,
         resource: &str,
@@ -195,21 +177,18 @@ impl GroupService {
         self.ask(owner, request, CONTROL_LIMIT).await.map_err(|why| anyhow!("{resource}: {why}"))
     }
 
-    /// See `request::GiveUpMove`.
     pub(crate) async fn cancel_move(&self, name: String) -> Result<()> {
         let owner = self.node.db.read().groups.get(&name).and_then(|group| group.owner);
         let Some(owner) = owner else { return Ok(()) };
         self.ask(owner, GroupRequest::GiveUp { name }, ASK_LIMIT).await.map(drop).map_err(|why| anyhow!(why))
     }
 
-    /// See `request::Line`.
     pub(crate) async fn use_line(&self, node: NodeId, step: LineStep) -> Result<String> {
         let answer =
             self.ask(node, GroupRequest::Line { step }, 2 * super::lines::STEP_LIMIT + ASK_LIMIT).await;
         Ok(serde_json::from_value(answer.map_err(|why| anyhow!(why))?)?)
     }
 
-    /// See `request::MoveProgress`.
     pub(crate) async fn move_progress(&self, group: &str) -> Result<Option<MoveProgress>> {
         let owner = self.node.db.read().groups.get(group).and_then(|group| group.owner);
         let Some(owner) = owner else { return Ok(None) };
@@ -222,7 +201,7 @@ impl GroupService {
         serde_json::from_value(reply).map_err(|error| format!("cannot read the status of {machine}: {error}"))
     }
 
-    /// The driver does not take what comes for a leftover.
+    /// Keeps the driver from stopping the incoming resources as leftovers.
     async fn expect_group(&self, name: &str, generation: u64, paused: Option<String>) -> Result<(), String> {
         if !self.node.db.wait_until(SEE_LIMIT, |db| comes(db, name, generation, self.node.me())).await {
             return Err(format!("this node has no record of an incoming move of group {name}"));
@@ -231,7 +210,7 @@ impl GroupService {
         self.groups.ask(request, QUICK).await.map(drop)
     }
 
-    /// The target's part: everything is open here, and the guest is waited for.
+    /// The target's part: opens the resources, and has the VM wait for its guest.
     async fn prepare(
         &self,
         name: &str,
@@ -260,7 +239,7 @@ impl GroupService {
         step(Request::Call { resource: machine.to_owned(), entry }, PREPARE_LIMIT).await
     }
 
-    /// What several nodes may have, then the machine.
+    /// The shared resources, and then the VM.
     fn to_prepare(&self, name: &str, generation: u64, machine: &str) -> Result<Vec<(Spec, bool)>, String> {
         let db = self.node.db.read();
         let group = db.groups.get(name).ok_or_else(|| format!("there is no group {name}"))?;

@@ -1,4 +1,4 @@
-//! What a resource host must know of a resource and of this node, from the database and the node's file.
+//! Describes a resource and this node to a resource host.
 
 use crate::node::LocalNode;
 use csv_cluster::db::{ClusterDb, Group, LibraryType, Resource};
@@ -7,13 +7,11 @@ use csv_resource_host::api::{Dependency, NodeInfo, Spec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-/// Resources of a group, by name.
 pub(super) fn resources_of(db: &ClusterDb, group: &str) -> BTreeMap<String, Resource> {
     let own = db.resources.iter().filter(|(_, resource)| resource.group == group);
     own.map(|(name, resource)| (name.clone(), resource.clone())).collect()
 }
 
-/// A resource as its host needs it.
 pub(super) fn spec_of(
     group: &Group,
     generation: u64,
@@ -62,7 +60,6 @@ fn needs(resources: &BTreeMap<String, Resource>, resource: &Resource) -> Vec<Dep
         .collect()
 }
 
-/// This node, as resources know it.
 pub(super) fn node_info(local: &LocalNode) -> NodeInfo {
     let own = local.db.read().nodes.get(&local.me()).map(|node| node.addr);
     let addr = own.or(local.config.addr).map(|addr| addr.to_string()).unwrap_or_default();
@@ -80,7 +77,7 @@ pub(super) fn node_info(local: &LocalNode) -> NodeInfo {
     }
 }
 
-/// May several nodes have resources of that type online at once?
+/// Whether several nodes may have a resource of this type online at the same time.
 pub(super) fn is_shared(kind: &str) -> bool {
     csv_resource_host::types::builtin()
         .iter()

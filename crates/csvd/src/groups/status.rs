@@ -1,7 +1,6 @@
-//! Brings into the database what the driver sees: states of groups and resources, and that a group was released.
+//! Proposes the differences between what the driver sees and the database: states of groups and resources, and releases.
 //!
-//! Compared, not queued: whatever is not in the database yet is proposed; what was proposed a moment ago is given time to
-//! arrive. Refusals need nothing: the group has another owner by then, and the driver sees that.
+//! A recent proposal gets time to arrive. A refusal needs no handling: the group then has another owner, which the driver sees.
 
 use super::{Groups, Observed};
 use crate::node::{EventForwarder, LocalNode, Proposer};
@@ -12,9 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const PROPOSE_LIMIT: Duration = Duration::from_secs(5);
-/// A proposal that has not arrived in the database after so long is repeated.
 const AGAIN: Duration = Duration::from_secs(1);
-/// Resources in one command.
 const BATCH: usize = 32;
 
 pub(super) struct Publisher {

@@ -1,8 +1,7 @@
-//! Files in directories of other users, which this daemon reads and writes as root.
+//! Reads and writes files as root in directories of other users.
 //!
-//! Whoever may write in a directory can put a link there at any moment, and have root read or overwrite the file behind it. So
-//! every directory on the way is opened from the one before it, and a symbolic link is followed only when root has made it: then
-//! nobody else chose where it leads. A new file is made under a name that must be free, and takes its place by a rename.
+//! Such a user can create a link there at any moment. So each directory on the path is opened from the previous one, and only links that
+//! root has created are followed. A new file is created under an unused name, and then renamed.
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, fstat, mkdirat, openat, readlinkat, renameat, unlinkat};
 use rustix::io::Errno;
@@ -24,20 +23,14 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// The place of the file at an absolute path, which need not be there. With `make`, missing directories are made.
-    ///
-    /// # Errors
-    /// A directory is missing or is none; `PermissionDenied` for a link that root has not made.
+    /// The file need not exist. `make` creates missing directories. Fails with `PermissionDenied` at a link that root has not created.
     pub(super) fn find(path: &Path, make: bool) -> Result<Place> {
         let name = path.file_name().ok_or(ErrorKind::InvalidInput)?.to_owned();
         let parent = path.parent().ok_or(ErrorKind::InvalidInput)?;
         Ok(Place { dir: walk(parent, make)?, name })
     }
 
-    /// Opens the file for reading; a link to it only when root has made that. Never waits, as it would for a pipe.
-    ///
-    /// # Errors
-    /// As of open(2), and as [`Place::find`].
+    /// Opens the file for reading. Never blocks, even for a pipe.
     pub(super) fn open(&self) -> Result<File> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         match openat(&self.dir, &*self.name, flags, Mode::empty()) {
@@ -50,7 +43,7 @@ impl Place {
         Ok(openat(&self.dir, &*self.name, flags, Mode::empty())?.into())
     }
 
-    /// Where the link leads that stands here.
+    /// The target of the link at this place.
     fn target(&self) -> Result<std::path::PathBuf> {
         let link = openat(&self.dir, &*self.name, FOLLOW, Mode::empty())?;
         let target = trusted_link(&link, &self.name)?;
@@ -62,14 +55,11 @@ impl Place {
         Ok(here.join(target))
     }
 
-    /// Puts a file here, in place of what is there: `write` fills it first, under another name.
-    ///
-    /// # Errors
-    /// Of `write`, and of the file system; what was here stays then.
+    /// Replaces the file with one that `write` fills under another name. After an error the old one remains.
     pub(super) fn replace(&self, write: impl FnOnce(&mut File) -> Result<()>) -> Result<()> {
         let mut new = self.name.clone();
         new.push(".csv-new");
-        // Of a try that ended in between, or put there by somebody: it is not written to.
+        // A remnant of an interrupted attempt, or another user's file, must not be written to.
         match unlinkat(&self.dir, &*new, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => {}
             Err(error) => return Err(error.into()),
@@ -86,7 +76,7 @@ impl Place {
     }
 }
 
-/// Where a link leads, if root has made it.
+/// The target of a link, if root has created it.
 fn trusted_link(link: &OwnedFd, name: &OsStr) -> Result<std::path::PathBuf> {
     let uid = fstat(link)?.st_uid;
     if uid != 0 {
@@ -97,12 +87,11 @@ fn trusted_link(link: &OwnedFd, name: &OsStr) -> Result<std::path::PathBuf> {
     Ok(OsStr::from_bytes(target.as_bytes()).into())
 }
 
-/// Opens a directory, step by step.
 fn walk(path: &Path, make: bool) -> Result<OwnedFd> {
     let root = || openat(rustix::fs::CWD, "/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
     let mut at = root()?;
     let mut links = 0;
-    // What is still to be walked, the next step last.
+    // The remaining components, in reverse order.
     let mut steps: Vec<OsString> = Vec::new();
     let push = |steps: &mut Vec<OsString>, path: &Path| {
         steps.extend(path.components().rev().map(|step| step.as_os_str().to_owned()));
