@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-/// Volumes and guests do without the API, so csvd goes on when it cannot be served.
+/// Volumes and guests do not need the API, so csvd continues without it.
 pub(crate) fn start(node: Node, sockets: anyhow::Result<csv_api_server::Sockets>) {
     let events = node.events.clone();
     if let Err(error) = sockets.and_then(|sockets| csv_api_server::start(Arc::new(node), sockets)) {
@@ -36,7 +36,7 @@ pub(crate) struct Node {
     pub(crate) snapshot: Mutex<Option<Snapshot>>,
 }
 
-/// Requests share a copy of the database until it changes, so that none of them holds the engine's lock.
+/// Requests share a copy of the database until it changes, so that none of them holds its lock.
 pub(crate) struct Snapshot {
     of: Weak<ClusterView>,
     version: u64,

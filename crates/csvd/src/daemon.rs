@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use uuid::Uuid;
 
-/// For the groups of a cluster that this node abandons to go offline. Each resource has its own timeout, which ends it sooner.
+/// For the groups of a cluster that this node abandons to go offline. Each resource also has its own timeout.
 const OFFLINE_LIMIT: Duration = Duration::from_secs(600);
 
 /// For the only voter to elect itself.
@@ -33,12 +33,11 @@ pub(crate) struct Daemon {
     pub(crate) role: Arc<HostRole<Parts>>,
     pub(crate) runtime: Runtime,
     config: LocalConfig,
-    /// One change of membership at a time.
     changing: Mutex<()>,
 }
 
 impl Daemon {
-    /// Starts the engine, if this machine is in a cluster. A database that cannot be used is told, not mended.
+    /// Starts the node or the witness, if this host is in a cluster. An unusable database is reported, not repaired.
     pub(crate) fn start(config: LocalConfig, events: Events, as_witness: bool) -> Result<Arc<Daemon>> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
@@ -73,7 +72,6 @@ impl Daemon {
         self.runtime.block_on(Parts::start(self.config.clone(), identity, self.role.events.clone()))
     }
 
-    /// `csvctl cluster create`.
     pub(crate) fn create(&self, name: &str, id: Option<Uuid>, settings: Vec<(String, String)>) -> Result<()> {
         let _one = self.changing.lock();
         self.role.not_in_cluster()?;
@@ -100,7 +98,6 @@ impl Daemon {
         Ok(())
     }
 
-    /// `csvctl cluster join`.
     pub(crate) fn join(&self, token: &str) -> Result<()> {
         let _one = self.changing.lock();
         self.role.not_in_cluster()?;
@@ -120,7 +117,6 @@ impl Daemon {
         Ok(())
     }
 
-    /// `csvctl cluster leave`.
     pub(crate) fn leave(&self) -> Result<()> {
         let _one = self.changing.lock();
         // The cluster removes its vote when it stops responding.
@@ -140,7 +136,6 @@ impl Daemon {
         self.role.forget_cluster(Some(parts.node.identity.cluster_id))
     }
 
-    /// `csvctl cluster destroy`.
     pub(crate) fn destroy(&self) -> Result<()> {
         let _one = self.changing.lock();
         let parts = self.role.node()?;
@@ -149,7 +144,7 @@ impl Daemon {
         }
         self.runtime.block_on(parts.groups.stop_all(OFFLINE_LIMIT));
         parts.volumes.stop_all();
-        // Nobody is left who would take them off, and another cluster could not write the LUNs.
+        // No other node could remove the keys, and they would keep another cluster from writing the LUNs.
         let back = parts.volumes.return_keys(&[], Reservation::Ends);
         tracing::info!(volumes = back.len(), "the cluster's keys were removed from its LUNs");
         self.runtime.block_on(parts.shutdown());
@@ -157,7 +152,7 @@ impl Daemon {
         self.role.forget_cluster(None)
     }
 
-    /// `csvctl cluster rejoin`: the cluster lets this machine in anew, under its name; then what it has is put aside.
+    /// The cluster admits this host again under its name, and its previous state is moved aside.
     pub(crate) fn rejoin(&self, token: &str, discard: bool) -> Result<()> {
         let _one = self.changing.lock();
         let former = self.role.node().ok();
@@ -178,7 +173,7 @@ impl Daemon {
             self.runtime.block_on(parts.shutdown());
             self.role.clear_node();
         }
-        // The new life has another number and another key: nothing of the former one may use them.
+        // The new node has another number and key, which no process of the previous one may use.
         stop_previous_hosts(&self.config.run_dir);
         end_leftovers(&self.config.run_dir);
         let started = admitted.keep(&self.config).and_then(|identity| self.start_parts(identity));
@@ -189,7 +184,6 @@ impl Daemon {
         Ok(())
     }
 
-    /// `csvctl cluster restore`.
     pub(crate) fn restore(&self, path: &Path, others_are_down: bool) -> Result<()> {
         let _one = self.changing.lock();
         if self.role.broken().is_none() {
@@ -213,8 +207,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// `csvctl cluster start --force`: this node alone becomes the cluster, whatever the others have. It is noted here and done
-    /// when csvd has started anew.
+    /// Records that this node alone is to become the cluster, and restarts csvd to do that.
     pub(crate) fn force_start(&self, name: &str) -> Result<()> {
         let _one = self.changing.lock();
         let parts = self.role.node()?;
@@ -231,7 +224,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// A clean stop: after the groups csvfs ends, and the others are told.
+    /// A graceful stop: groups first, then csvfs, and then the other nodes are informed.
     pub(crate) fn stop(&self) {
         self.role.stop_witness(&self.runtime);
         // A second request waits for the first one.

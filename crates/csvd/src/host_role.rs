@@ -15,7 +15,6 @@ use uuid::Uuid;
 pub(crate) struct HostRole<T> {
     pub(crate) config: LocalConfig,
     pub(crate) events: Events,
-    /// `csvd --witness`.
     pub(crate) as_witness: bool,
     /// With the name of its cluster.
     node: Mutex<Option<(Arc<T>, String)>>,
@@ -57,7 +56,6 @@ impl<T: Send + Sync + 'static> HostRole<T> {
         Arc::new(move || role.node().map(|running| pick(&running)))
     }
 
-    /// Why this node is in a cluster and takes no part, if so.
     pub(crate) fn broken(&self) -> Option<String> {
         self.broken.lock().clone()
     }
@@ -66,7 +64,7 @@ impl<T: Send + Sync + 'static> HostRole<T> {
         let text = format!("this node does not take part in its cluster: {error:#}");
         tracing::error!("{text}");
         self.event("cluster-not-started", text.clone());
-        // Resources and a csvfs of an earlier csvd: nobody would tell them when this node is given up.
+        // No csvd would stop the resources and csvfs of an earlier one when this node is declared down.
         stop_previous_hosts(&self.config.run_dir);
         end_leftovers(&self.config.run_dir);
         *self.broken.lock() = Some(text);
@@ -120,7 +118,7 @@ impl<T: Send + Sync + 'static> HostRole<T> {
         Ok(())
     }
 
-    /// `others_have`: the cluster, when it goes on without this machine. Then nothing of its database is kept here.
+    /// `others_have` names the cluster if it continues without this host. Its database is then deleted here.
     pub(crate) fn forget_cluster(&self, others_have: Option<Uuid>) -> Result<()> {
         let aside = identity::set_aside(&self.config.state_dir, unix_ms())?;
         let aside = aside

@@ -1,9 +1,7 @@
-//! Node daemon: the cluster service. Runs the cluster engine, supervises one csvfs per volume, keeps the node's event log,
-//! serves csvctl.
+//! The node daemon. `docs/internals/architecture.md` lists its folders.
 //!
-//! csvd holds no data and no right to any: it may die and be started again at any time. So no signal is
-//! caught: SIGTERM ends csvd alone and leaves every csvfs running for the next csvd, which replaces the stale socket. When
-//! csvd stays away, the others give this node up. `csvctl node stop` moves the volumes away and ends the csvfs processes too.
+//! csvd holds no data, and may be killed and restarted at any time. So it catches no signal: SIGTERM leaves every csvfs running for the
+//! next csvd. If none comes, the other nodes declare this one down. `csvctl node stop` moves the volumes away and also stops csvfs.
 
 mod admin;
 mod api;
@@ -43,7 +41,6 @@ use std::time::Duration;
 use volumes::Volumes;
 use watchdog::Watchdog;
 
-/// How often csvfs's events are fetched when nobody asks.
 const COLLECT_EVERY: Duration = Duration::from_millis(500);
 
 /// Node daemon of csvfs: the cluster service of this node.

@@ -12,7 +12,6 @@ use std::sync::Arc;
 
 const UNKNOWN_REQUEST: &str = "this csvd does not know the request";
 
-/// Answers another node.
 pub(crate) async fn answer_node(parts: Arc<Parts>, request_json: Bytes) -> Result<Bytes, Refusal> {
     let failed = |text: String| Refusal::new(RefusalKind::Failed, text);
     let request: NodeRequest = serde_json::from_slice(&request_json)

@@ -1,5 +1,4 @@
-//! Builds the parts of a node, connects them and starts their loops. Only this file, the daemon and the two dispatchers of requests see
-//! all of them.
+//! Builds the parts of a node and starts their loops. Only this file, `main`, the daemon and the two dispatchers see all of them.
 //!
 //! Every loop is level-triggered: it compares the database with the actual state and takes one step, so the next round makes up for a lost
 //! proposal or a crash. If the database fails, the node stops for good, and the other nodes take over.

@@ -1,4 +1,4 @@
-//! Requests of `csvctl cluster`, `node`, `quorum` and the like.
+//! Dispatches the requests of csvctl and the API about the cluster to the parts.
 
 use crate::admin::commands::LIMIT;
 use crate::admin::{canonical, open_files};
@@ -10,7 +10,6 @@ use csv_node_tools::request::{Ask, ClusterRequest};
 use serde_json::Value;
 use std::time::Duration;
 
-/// Answers a request about the cluster.
 pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> {
     use ClusterRequest as Is;
     let (parts, runtime) = (|| daemon.role.node(), &daemon.runtime);
@@ -105,7 +104,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
     }
 }
 
-/// Lets the compiler see to it that an answer has the type that its asker expects.
+/// Makes the compiler check that a reply has the type that the caller expects.
 fn reply<R: Ask>(request: R, work: impl FnOnce(R) -> Result<R::Answer>) -> Result<Value> {
     Ok(serde_json::to_value(work(request)?)?)
 }

@@ -1,13 +1,8 @@
-//! Who ends this machine, or csvd, when csvd cannot do what it has to: a watchdog, fed for as long as csvd has control.
+//! Feeds two optional watchdogs while csvd [has control](crate::membership::self_fencing::in_control).
 //!
-//! Two of them, both by choice. systemd's (`WatchdogSec=` of the unit) kills a csvd that stands still and starts another one;
-//! csvfs goes on meanwhile. The kernel's (`watchdog = "/dev/watchdog"` in the node's file) resets the machine, when csvd stands
-//! still, stays away, or cannot stop I/O that must stop (a kernel that hangs in a path, for example). With storage that has
-//! reservations neither is needed for the data: a node that is given up is fenced. They bound how long a useless node stays one.
-//!
-//! What is fed is decided by [`csvd has control`](crate::membership::self_fencing::in_control). A kernel watchdog goes on when csvd is
-//! killed; it is put out only by a stop in good order (the "magic close" of
-//! <https://docs.kernel.org/watchdog/watchdog-api.html>).
+//! systemd's (`WatchdogSec=`) restarts a csvd that hangs, while csvfs continues. The kernel's (`watchdog` in `csv.toml`) resets the host if
+//! csvd hangs, stays away or cannot stop I/O. With reservations, neither is needed to protect data. Only a graceful stop disarms the
+//! kernel's (the "magic close" of <https://docs.kernel.org/watchdog/watchdog-api.html>).
 
 use crate::node::Events;
 use anyhow::{Context, Result};
@@ -19,15 +14,13 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Longest time between two looks.
 const EVERY_MAX: Duration = Duration::from_secs(5);
-/// What a kernel watchdog without a word about it is taken for.
+/// For a kernel watchdog that reports no timeout.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 
 /// Fails, with the reason, when csvd has lost control.
 pub(crate) type Check = Box<dyn Fn() -> Result<(), String> + Send>;
 
-/// Both watchdogs, and the thread that feeds them.
 #[derive(Debug)]
 pub(crate) struct Watchdog {
     stop: Sender<()>,
@@ -35,10 +28,7 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Says that csvd is ready, and feeds from now on.
-    ///
-    /// # Errors
-    /// When the device cannot be opened: who asked for a watchdog must not be without.
+    /// Reports csvd as ready, and starts feeding. Fails if the configured device cannot be opened.
     pub(crate) fn start(device: Option<&Path>, events: Events, in_control: Check) -> Result<Watchdog> {
         let device = device.map(Device::open).transpose()?;
         if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
@@ -55,9 +45,9 @@ impl Watchdog {
         Ok(Watchdog { stop, thread })
     }
 
-    /// A stop in good order: nobody is reset for it.
+    /// Disarms the watchdogs, for a graceful stop.
     pub(crate) fn put_out(self) {
-        // The thread is there for as long as its receiver.
+        // The thread runs for as long as its receiver exists.
         let _ = self.stop.send(());
         let _ = self.thread.join();
     }
@@ -100,7 +90,7 @@ fn feed(
     }
 }
 
-/// A kernel watchdog. Dropping it does not put it out.
+/// A kernel watchdog. Dropping it does not disarm it.
 #[derive(Debug)]
 struct Device {
     file: File,
@@ -129,7 +119,7 @@ impl Device {
     }
 }
 
-/// By the kernel's word. `/dev/watchdog` is `watchdog0`.
+/// `/dev/watchdog` is `watchdog0`.
 fn timeout_of(device: &Path, class: &Path) -> Duration {
     let name = device.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let name = if name == "watchdog" { "watchdog0" } else { name };

@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(20);
 
-/// A resource's type does not take what a command would give it.
+/// A command would give a resource properties that its type does not accept.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:#}")]
 pub(crate) struct BadProperties(anyhow::Error);
@@ -122,8 +122,7 @@ impl Commands {
     }
 }
 
-/// The disk whose label has that name, of this cluster. Two volumes may carry one name, such as one that was made anew beside the old
-/// one: then the administrator has to choose.
+/// The disk with this cluster's volume of that name. If two volumes have the name, the administrator has to choose.
 fn labelled(config: &LocalConfig, name: &str, cluster: Uuid) -> Result<PathBuf> {
     let disks = scanner::shareable_disks().context("the disks of this node cannot be listed")?;
     let volume_of = |disk: String| {
@@ -139,7 +138,7 @@ fn labelled(config: &LocalConfig, name: &str, cluster: Uuid) -> Result<PathBuf> 
     for (label, device) in volumes.iter().filter(|(label, _)| label.name == name) {
         found.entry(label.volume_id).or_default().push(device.clone());
     }
-    // Of several paths to one LUN, and of its copies, the right one is taken.
+    // The scanner chooses among the paths and copies of one LUN.
     let device =
         LunScanner::default().find(config, &[(name.to_owned(), only_one(name, &found)?)]).remove(name);
     device.with_context(|| format!("the disk of volume {name} is no longer responding"))

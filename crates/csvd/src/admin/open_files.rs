@@ -10,7 +10,6 @@ use csv_types::admin::{Answer, LockRow, Request};
 use csv_types::config::LocalConfig;
 use std::time::Duration;
 
-/// A node looks at what its processes have open.
 const LOCKS_LIMIT: Duration = Duration::from_secs(5);
 
 /// A node that is down is fenced, and is not queried.
@@ -43,7 +42,7 @@ pub(crate) async fn local(
     csv_api_server::open_files(config, volume, limit).await.map_err(|problem| problem.detail)
 }
 
-/// Locks that programs of all nodes hold on files of a volume; and the nodes that did not say.
+/// The locks that applications on all nodes hold on a volume's files, and the nodes that did not reply.
 pub(crate) async fn locks(
     this: &LocalNode,
     peers: &Peers,

@@ -17,7 +17,6 @@ use csv_raft::{BoxFuture, ProposeError, ServeError};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A proposal of another node.
 const PROPOSE_LIMIT: Duration = Duration::from_secs(5);
 
 pub(crate) type Reply = BoxFuture<'static, Result<Bytes, Refusal>>;

@@ -1,11 +1,7 @@
-//! `csvctl volume renew`: the csvfs that is installed takes the place of the one that runs.
+//! `csvctl volume renew`: the installed csvfs replaces the running one. The successor gets ready, the volume is handed over if it is
+//! coordinated here, the old csvfs exits, and the successor serves.
 //!
-//! ```text
-//! successor gets ready ─> the volume is handed over, if it is coordinated here ─> the old csvfs ends ─> the successor serves
-//! ```
-//!
-//! For the other nodes the middle step is a planned move, from this node to this node: nobody is fenced, and what they hold is reclaimed.
-//! Whatever fails before the old csvfs ends leaves that as it was.
+//! The other nodes see a planned move from this node to itself, without a fence. A failure before the old csvfs exits leaves it running.
 
 use super::volume_requests::{STATE_LIMIT, VolumeRequests};
 use crate::volumes::LocalVolume;
@@ -15,11 +11,10 @@ use csv_types::admin::{Answer, Request, RoleKind, RoleStatus};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Each step may have to wait for a busy disk or machine, but not for longer than this.
+/// For each step, which may wait for a busy disk or host.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Waits until `is_over`. `trouble` says what is wrong when that takes too long.
 fn wait(trouble: &str, is_over: impl Fn() -> bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + STEP_LIMIT;
     while !is_over() {
@@ -63,7 +58,7 @@ impl VolumeRequests {
         wait(&format!("csvd on {node} could not start a new csvfs of {name}"), || local.agent.is_settled())?;
         let status = || local.csvfs.role_status();
         let owns = |status: &RoleStatus| matches!(status.role, RoleKind::Owner { .. });
-        // One that cannot hand it over says so itself.
+        // A csvfs that cannot hand the volume over refuses the request itself.
         if status().is_some_and(|status| owns(&status) && status.outlives)
             && let Some(release) = self.release(name)
         {
@@ -76,7 +71,7 @@ impl VolumeRequests {
         self.pass_on(name, request).map(drop)
     }
 
-    /// The order by which the volume goes from this node to this node.
+    /// The command that moves the volume from this node to itself.
     fn release(&self, name: &str) -> Option<Command> {
         let db = self.node.db.read();
         let is_here =

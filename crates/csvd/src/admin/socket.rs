@@ -1,7 +1,4 @@
-//! Admin socket of csvd: answers csvctl and csvfs, passing what concerns a volume on to its csvfs.
-//!
-//! One thread per connection, a bounded number of them; a connection beyond the bound is closed at once. A csvfs
-//! that does not answer makes that request fail, not the daemon.
+//! The admin socket, for csvctl and csvfs. Each connection has a thread; one beyond the limit is closed immediately.
 
 use super::volume_requests::VolumeRequests;
 use super::{Current, Dispatch, audit};
@@ -25,14 +22,11 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 use std::{fs, thread};
 
-/// Connections at one time.
 const CONNECTIONS_MAX: usize = 32;
-/// A connection idle for longer is closed.
 const IDLE_LIMIT: Duration = Duration::from_secs(300);
 
 const WRITE_LIMIT: Duration = Duration::from_secs(10);
 
-/// What all connections share.
 pub(crate) struct Server {
     events: Events,
     volumes: Current<Arc<VolumeRequests>>,
@@ -43,7 +37,7 @@ pub(crate) struct Server {
     stops: RwLock<()>,
 }
 
-/// Puts the socket there, for root only. A stale one is replaced; the caller holds the daemon's lock.
+/// Creates the socket, for root only, and replaces a stale one. The caller holds the daemon's lock.
 pub(crate) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
     let _ = fs::remove_file(path);
     let listener =
@@ -68,7 +62,7 @@ impl Server {
         drop(self.stops.write());
     }
 
-    /// Accepts connections until the process ends. `stopped` is told after a `Stop` has been carried out.
+    /// Accepts connections until the process exits. `stopped` is notified after a `Stop`.
     pub(crate) fn serve(self: &Arc<Server>, listener: &UnixListener, stopped: &SyncSender<()>) {
         for stream in listener.incoming() {
             let stream = match stream {
@@ -133,7 +127,7 @@ impl Server {
         Ok(Answered { data: (self.dispatch)(what)? })
     }
 
-    /// Writes an order of process `pid` into the audit trail. That is done first, since some orders end csvd or its cluster.
+    /// Records a request of process `pid` in the audit trail. That comes first, because some requests end csvd or its cluster.
     fn note_order(&self, pid: u32, order: Option<String>) {
         if let Some(order) = order {
             self.events.add("", "ordered", format!("{} from {}: {order}", root(pid), HERE));

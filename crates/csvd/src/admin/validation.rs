@@ -1,7 +1,4 @@
-//! What this node answers when the cluster is checked (`csvctl cluster validate`), and how it asks the others.
-//!
-//! A check changes nothing: it reads labels, and sends pings over the connections that are there anyhow. A node that does
-//! not answer in time is a fact, not an error.
+//! Gathers the facts for `csvctl cluster validate`. It changes nothing. A node that does not reply in time is a fact, not an error.
 
 use super::view::ClusterView;
 use crate::membership::version::VERSION;
@@ -24,18 +21,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Pings of which the best counts.
+/// The fastest one counts.
 const PINGS: usize = 5;
 const PING_LIMIT: Duration = Duration::from_secs(2);
-/// A node asks all others itself, and reads labels.
+/// A node queries all others itself, and reads labels.
 const CHECK_LIMIT: Duration = Duration::from_secs(20);
 const CHECK_TRIES: u32 = 3;
-/// For a connection to a port.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
-/// The last of the ports that libvirt and the cluster give to migrations by default. On the first ones a QEMU may wait for a
-/// machine, and it ends when somebody else connects.
+/// The last default port for migrations. A QEMU may be waiting on one of the first, and would exit at a stranger's connection.
 const MIGRATION_PORT: u16 = 49215;
-/// For smbd to say its version.
 const SAMBA_LIMIT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
@@ -47,14 +41,12 @@ pub(crate) struct Validator {
 }
 
 impl Validator {
-    /// Has another node perform a step of a fence test.
     pub(crate) async fn fence_test_on(&self, node: NodeId, step: Step) -> anyhow::Result<Reply> {
         let reply =
             self.peers.ask::<Result<Reply, String>>(node, NodeRequest::FenceTest { step }, STEP_LIMIT).await;
         reply.and_then(std::convert::identity).map_err(anyhow::Error::msg)
     }
 
-    /// This node, and what every other one answers.
     pub(crate) async fn check_cluster(&self) -> ClusterFacts {
         let mut asked = tokio::task::JoinSet::new();
         for (node, name) in self.node.other_nodes() {
@@ -82,8 +74,7 @@ impl Validator {
         all
     }
 
-    /// What another node answers. The check is work for it too: one that is busy enough falls silent for a moment and loses the
-    /// connection, and is asked again as long as it is heard.
+    /// The check can make a busy node lose its connection, so the query is repeated while its heartbeats arrive.
     async fn facts_of(&self, node: NodeId) -> Result<NodeFacts, String> {
         let mut facts = self.peers.ask(node, NodeRequest::Check, CHECK_LIMIT).await;
         for _ in 1..CHECK_TRIES {
@@ -101,7 +92,7 @@ impl Validator {
             let this = self.clone();
             pinged.spawn(async move {
                 let (link, closed_ports) = tokio::join!(this.ping(node), this.closed_ports(node));
-                // Of a node that does not answer nothing is known but that.
+                // Nothing else is known about a node that does not reply.
                 let closed_ports = if matches!(link, LinkFacts::Bad(_)) { vec![] } else { closed_ports };
                 PeerFacts { node, name, link, closed_ports }
             });
@@ -142,8 +133,7 @@ impl Validator {
         }
     }
 
-    /// Ports of volumes at another node that something in between keeps closed. A volume that is made next would need them. Whether
-    /// anybody serves them does not matter: a machine that is reached refuses the connection at least.
+    /// The ports of another node that a firewall blocks. They need no listener, because a host that is reached refuses the connection.
     async fn closed_ports(&self, node: NodeId) -> Vec<ClosedPort> {
         let mut asked = tokio::task::JoinSet::new();
         for (addr, used_for, is_needed) in self.volume_ports(node) {
@@ -163,8 +153,7 @@ impl Validator {
         closed
     }
 
-    /// Where a node serves the first volume, and the next one that will be made; what for, and whether a volume needs it. Metadata can do
-    /// without the port of the control protocol, and volumes without that of migrations.
+    /// The ports of the first volume, of the next one and of migrations, each with its purpose and whether a volume needs it.
     fn volume_ports(&self, node: NodeId) -> Vec<(SocketAddr, String, bool)> {
         let db = self.node.db.read();
         let is_free = |index: &u16| db.volumes.values().all(|volume| volume.index != *index);
@@ -195,7 +184,7 @@ impl Validator {
             let (at, sent_unix_ms) = (Instant::now(), unix_ms());
             let pong: Pong = match self.peers.ask(node, NodeRequest::Ping, PING_LIMIT).await {
                 Ok(pong) => pong,
-                // The first connection to a node that did not know this one yet ends a second later, whatever is under way.
+                // The first connection to a node that did not know this one yet is closed after a second.
                 Err(_) if !std::mem::replace(&mut broke, true) => continue,
                 Err(why) => return LinkFacts::Bad(why),
             };

@@ -20,9 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const HISTORY_LIMIT: Duration = Duration::from_secs(10);
-/// A voter that answered the leader within this time is there.
+/// A voter that has replied to the leader within this time counts as live.
 const ACK_AGE_MS_MAX: u64 = 2_000;
-/// A read goes on with this node's database after so long.
+/// After this, a read uses this node's database as it is.
 const READ_MAX: Duration = Duration::from_millis(1500);
 
 pub(crate) struct ClusterView {
@@ -35,7 +35,7 @@ pub(crate) struct ClusterView {
 }
 
 impl ClusterView {
-    /// Who holds the witness is found out before, and only for those who want it: its LUN may take its time.
+    /// The caller supplies `witness_at` if it is wanted, because the witness LUN may be slow.
     pub(crate) fn status(&self, witness_at: Option<String>) -> ClusterStatus {
         let metrics = self.consensus.raft().metrics();
         let has_had_quorum =
@@ -75,7 +75,6 @@ impl ClusterView {
         }
     }
 
-    /// Who holds the disk witness, in words.
     pub(crate) fn witness_at(&self) -> Option<String> {
         let holder = self.witness.holder()?;
         Some(match holder {
@@ -95,7 +94,7 @@ impl ClusterView {
             let acked = metrics.followers.get(&voter.0).and_then(|follower| follower.ack_age_ms);
             match metrics.role {
                 Role::Leader => acked.is_some_and(|age| age <= ACK_AGE_MS_MAX),
-                // What the others answer only the leader knows; heartbeats tell of nodes.
+                // Only the leader sees acknowledgements; other nodes rely on heartbeats.
                 Role::Learner | Role::Follower | Role::Candidate | Role::Stopped => voter
                     .node()
                     .map_or(cut_off.is_none() && metrics.has_quorum(), |node| self.detector.hears(node)),
@@ -110,7 +109,7 @@ impl ClusterView {
             dynamic: db.quorum.dynamic,
             voters: names(&voters),
             live: names(&live),
-            // Whoever reaches no majority cannot know better, whatever it last heard of the others.
+            // Without quorum, the last heartbeats prove nothing.
             tolerates: if cut_off.is_some() { None } else { tolerates(&voters, &live) },
         }
     }
@@ -142,10 +141,10 @@ impl ClusterView {
         }
     }
 
-    /// Since when this node's copy of the database may be behind (Unix ms), if it reaches no majority.
+    /// Since when this node's database may be stale (Unix ms), if it has no quorum.
     pub(crate) fn stale_since_unix_ms(&self) -> Option<u64> {
         self.node.quorum.cut_off().filter(|_| !self.node.quorum.is_starting())?;
-        // What was before this csvd began is not known to it.
+        // A contact before this csvd started is not known.
         let age_ms = self.node.quorum.now_ms().saturating_sub(self.node.quorum.last_contact().unwrap_or(0));
         Some(self.consensus.cluster_ms().saturating_sub(age_ms))
     }

@@ -15,9 +15,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Time for csvfs to tell its state.
 pub(super) const STATE_LIMIT: Duration = Duration::from_secs(10);
-/// Time for a volume request besides what csvfs may take for it.
+/// For a request that is passed on, unless it has a limit of its own.
 const PASS_LIMIT: Duration = Duration::from_secs(65);
 /// A request waits this long for a csvfs that is being replaced.
 const RESTART_LIMIT: Duration = Duration::from_secs(2);
@@ -161,8 +160,7 @@ impl VolumeRequests {
         }
     }
 
-    /// After a power cut csvd must not bring the volume back by itself. That csvfs dies instead of answering is
-    /// what is wanted.
+    /// Simulates a power cut: csvfs is meant to die without a reply, and csvd must not restart it.
     fn crash(&self, name: &str, request: &Request) -> anyhow::Result<Answer> {
         let local = self.find(name)?;
         local.csvfs.order(Order::StayDead);
@@ -194,7 +192,7 @@ impl VolumeRequests {
         }
         let db = self.node.db.read();
         let has_owner = |name: &str| db.volumes.get(name).is_some_and(|volume| volume.owner.is_some());
-        // csvfs knows who was the coordinator last, and not that there is none.
+        // csvfs knows the last coordinator, but not that there is none now.
         for row in rows.iter_mut().filter(|row| !has_owner(&row.volume)) {
             "data-server".clone_into(&mut row.role);
         }
@@ -202,7 +200,7 @@ impl VolumeRequests {
         Ok(Answer::State { rows })
     }
 
-    /// The row of a volume whose csvfs cannot speak for itself.
+    /// The row of a volume whose csvfs does not respond.
     fn unavailable(&self, volume: &Supervisor, why: String) -> VolumeState {
         let owner = self.node.db.read().volumes.get(&volume.name).and_then(|volume| volume.owner);
         let role = if owner == Some(self.node.me()) { "coordinator" } else { "data-server" };

@@ -11,11 +11,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(20);
-/// For the former life of a machine that rejoins to be given up; less than the joiner waits for its answer.
+/// For the node that a rejoining host replaces to be declared down. The host waits longer for its reply.
 const SILENCE_LIMIT: Duration = Duration::from_secs(12);
-/// Members that a token names.
 const TOKEN_MEMBERS_MAX: usize = 4;
-/// A token that another member has made is known here after this time.
+/// For a token that another node has created to arrive here.
 const TOKEN_ARRIVES_MAX: Duration = Duration::from_secs(1);
 /// Property: SHA-256 of the token that is for the witness node.
 const TOKEN: &str = "witness.token";
@@ -27,7 +26,6 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// A token with which machines can join.
     pub(crate) async fn make_token(&self, valid: Duration, uses: u32) -> Result<String> {
         let doors: Vec<Door> = {
             let db = self.node.db.read();
@@ -38,8 +36,7 @@ impl Admission {
                 db.nodes.values().partition(|node| node.id == self.node.me());
             me.into_iter().chain(others).filter_map(door).take(TOKEN_MEMBERS_MAX).collect()
         };
-        // The joining host checks the token against its wall clock, and the database against cluster time, which lags behind a
-        // clock step.
+        // The joining host checks the token by its wall clock, and the database by cluster time, which lags behind a clock step.
         let expires =
             |now_ms: u64| now_ms.saturating_add(u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
         let token = Token::create(
@@ -57,13 +54,12 @@ impl Admission {
         Ok(token.encode()?)
     }
 
-    /// Somebody wants to become a node.
     pub(crate) async fn admit_node(&self, joining: Joining) -> Result<JoinGrant, Refusal> {
         if self.is_witness_token(&joining.token_sha256) {
             return self.admit_witness(joining).await;
         }
         let failed = |text: String| Refusal::new(RefusalKind::Failed, text);
-        // The log of this member may be behind, and another one know the token.
+        // This node's log may be behind, and another node may know the token.
         let elsewhere = |error: Refused| Refusal::new(RefusalKind::Busy, error.to_string());
         self.check_token(&joining.token_sha256).await.map_err(elsewhere)?;
         let request = &joining.request;
@@ -84,7 +80,7 @@ impl Admission {
         let token_sha256 = joining.token_sha256.clone();
         let command = match self.replaced(request).await {
             Some(old) => Command::NodeReplace { old, node: new, token_sha256, expect_id: NodeId(next) },
-            // Whichever number is free then: others may join at the same moment.
+            // Any free number, because other hosts may join at the same time.
             None => Command::NodeAdd { node: new, token_sha256, expect_id: None },
         };
         let node = match self.proposer.propose(command, LIMIT).await {
@@ -98,15 +94,13 @@ impl Admission {
         Ok(self.grant(node))
     }
 
-    /// Looks before anything is proposed: whoever has no token must not fill the log. A token that was made a moment ago may not
-    /// have arrived here yet.
+    /// Keeps callers without a token from filling the log.
     async fn check_token(&self, sha256: &str) -> Result<(), Refused> {
         let check = |db: &ClusterDb| db.check_token(self.proposer.cluster_ms(), sha256);
         self.node.db.wait_until(TOKEN_ARRIVES_MAX, |db| check(db).is_ok() || self.node.is_stopping()).await;
         check(&self.node.db.read())
     }
 
-    /// What a machine gets that may come in.
     fn grant(&self, node: NodeId) -> JoinGrant {
         let (smb_password, members) = {
             let db = self.node.db.read();
@@ -127,8 +121,7 @@ impl Admission {
         }
     }
 
-    /// The node whose place a machine takes that comes back without its database. It is waited until that one is silent
-    /// and others have its volumes.
+    /// The node that a host without its database replaces. Waits until that one is down and its volumes have moved.
     async fn replaced(&self, request: &JoinRequest) -> Option<NodeId> {
         if !request.rejoin {
             return None;
@@ -142,7 +135,7 @@ impl Admission {
         self.node.db.read().nodes.contains_key(&old).then_some(old)
     }
 
-    /// Names a witness node and makes the token with which it joins.
+    /// Names a witness node, and returns the token with which it joins.
     pub(crate) async fn name_witness_node(
         &self,
         setup: &WitnessSetup,
@@ -161,12 +154,10 @@ impl Admission {
         Ok(text)
     }
 
-    /// Is it the witness node that shows this token?
     fn is_witness_token(&self, sha256: &str) -> bool {
         self.node.db.read().properties.get(TOKEN).is_some_and(|token| token == sha256)
     }
 
-    /// The witness node wants to join.
     async fn admit_witness(&self, joining: Joining) -> Result<JoinGrant, Refusal> {
         let failed = |text: String| Refusal::new(RefusalKind::Failed, text);
         let request = &joining.request;
@@ -193,7 +184,7 @@ impl Admission {
                 .map_err(failed)?;
         }
         let sha256 = request.key_sha256.clone();
-        // The token first: whoever comes second finds it used up.
+        // The token first, so that a second caller finds it used up.
         for command in [
             Command::TokenRevoke { sha256: joining.token_sha256.clone() },
             Command::Property { key: TOKEN.to_owned(), value: None },

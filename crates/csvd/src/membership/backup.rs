@@ -1,13 +1,9 @@
-//! Backups of the cluster's database, and the restore of one on a machine that is in no cluster.
+//! Backups of the database, and their restore on a host that is in no cluster.
 //!
-//! A backup is one line of JSON (format, length and CRC-32 of the rest) and the database as it stands in a snapshot.
-//! A restore makes a cluster of this node alone (see `ClusterDb::restore_on`). It must not happen beside the former
-//! cluster: so the administrator says that the others are down, and it is looked once more here whether anything that
-//! answers at their addresses says that it is of that cluster. Old nodes that come back later have no say: nobody
-//! knows their keys any more, those on the LUNs are fenced, and the LUNs' labels are in a later epoch.
-//!
-//! Failure: until the identity is written, the last step, this machine is in no cluster and
-//! the restore can be repeated.
+//! A backup is one line of JSON (format, length and CRC-32 of the rest) and a snapshot. A restore creates a cluster of this node alone
+//! (`ClusterDb::restore_on`), which must not run next to the old one. So the administrator confirms that the other nodes are down, and
+//! their addresses are probed. An old node that returns later is harmless: its key is unknown, it is fenced, and the labels have a later
+//! epoch. The identity is written last, so an interrupted restore can be repeated.
 
 use super::join::{aside_remains, new_node};
 use crate::node::{Identity, identity, unix_ms};
@@ -24,9 +20,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 const FORMAT: u32 = 1;
-/// Longest backup that is read, in bytes.
 const BYTES_MAX: u64 = 1 << 30;
-/// For a node of the former cluster to answer.
 const ASK_LIMIT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -36,7 +30,6 @@ struct Head {
     crc32: u32,
 }
 
-/// The file's bytes.
 fn encode(db: &ClusterDb) -> Result<Vec<u8>> {
     let body = db.encode_snapshot();
     let head = Head { csvfs_backup: FORMAT, bytes: body.len(), crc32: crc32fast::hash(&body) };
@@ -46,7 +39,7 @@ fn encode(db: &ClusterDb) -> Result<Vec<u8>> {
     Ok(file)
 }
 
-/// What `encode` made; the error says what is wrong with the file.
+/// The error explains what is wrong with the file.
 fn decode(file: &[u8]) -> Result<ClusterDb> {
     // The body is one line of JSON, so what an editor adds around lines is never part of it. The checksum confirms that.
     let text = csv_types::input::decode(file)?;
@@ -69,12 +62,10 @@ fn decode(file: &[u8]) -> Result<ClusterDb> {
     Ok(ClusterDb::decode_snapshot(body)?)
 }
 
-/// The contents of a backup file.
 pub(crate) fn text(db: &ClusterDb) -> Result<String> {
     Ok(String::from_utf8(encode(db)?)?)
 }
 
-/// Reads a backup.
 pub(crate) fn read(path: &Path) -> Result<ClusterDb> {
     let bytes = std::fs::metadata(path).with_context(|| format!("cannot read {}", path.display()))?.len();
     if bytes > BYTES_MAX {
@@ -84,7 +75,7 @@ pub(crate) fn read(path: &Path) -> Result<ClusterDb> {
     decode(&file).with_context(|| format!("{} cannot be restored", path.display()))
 }
 
-/// Makes a cluster of this machine alone from a backup.
+/// Prepares a cluster of this host alone.
 pub(crate) async fn restore(
     config: &LocalConfig,
     mut db: ClusterDb,
@@ -127,7 +118,7 @@ pub(crate) async fn restore(
     Ok(identity)
 }
 
-/// Does any node of the former cluster answer? Whoever says that it is of that cluster is one, whatever key it has by now.
+/// Fails if a host responds as a node of that cluster, with whatever key.
 async fn nobody_lives(cluster: Uuid, others: BTreeMap<String, SocketAddr>) -> Result<()> {
     let mut asked = tokio::task::JoinSet::new();
     for (name, addr) in others {

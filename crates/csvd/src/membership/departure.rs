@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 /// For each step of leaving.
 pub(crate) const LIMIT: Duration = Duration::from_secs(20);
-/// For the vote of a node that stops to be taken.
+/// For another node to become leader.
 const VOTE_LIMIT: Duration = Duration::from_secs(5);
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
@@ -42,7 +42,7 @@ impl Departure {
             .is_some_and(|node| node.stands_as(self.node.incarnation()) && is_due(node))
     }
 
-    /// Returns false if the stop has given up waiting.
+    /// Returns false if the stop has timed out.
     async fn drive(&self, half: fn(&mut Stop, &ClusterDb, Local) -> Next) -> bool {
         let (mut stop, mut changes) = (Stop::default(), self.node.db.changes());
         loop {
@@ -94,8 +94,7 @@ impl Departure {
         }
     }
 
-    /// When csvfs has ended: gives this node's keys back, so that nobody has to fence it, and reports it as stopped. What fails here, the
-    /// other nodes find out by its silence.
+    /// After csvfs has exited: returns this node's keys, so that it need not be fenced, and reports it as stopped.
     pub(crate) async fn say_goodbye(&self, return_keys: impl FnOnce() -> Vec<(String, u32)>) {
         if !self.node.is_up() {
             return;
@@ -131,8 +130,7 @@ impl Departure {
         }
     }
 
-    /// The first step of leaving the cluster. Leaving moves votes and can change the leader, so every step is repeated until its
-    /// outcome is known.
+    /// The first step of leaving. That can change the leader, so every command is repeated until its outcome is known.
     pub(crate) async fn drain(&self) -> Result<()> {
         let node = self.node.me();
         if self.node.db.read().nodes.len() == 1 {
@@ -163,7 +161,7 @@ impl Departure {
         }
     }
 
-    /// The others must have a majority without this node before it is gone: of two nodes without a witness one has the only vote.
+    /// The other nodes need quorum without this one. Of two nodes without a witness, one has the only vote.
     pub(crate) async fn hand_vote_over(&self) -> Result<()> {
         let (node, incarnation) = (self.node.me(), self.node.incarnation());
         self.proposer.insist(Command::NodeLeave { node, incarnation }, LIMIT).await?;
@@ -185,7 +183,7 @@ impl Departure {
         Ok(())
     }
 
-    /// Waits until the others have a majority without this node and the witness that runs on it. Not for ever.
+    /// Waits until the other nodes have quorum without this one and a witness that runs on it.
     async fn is_expendable(&self, limit: Duration) -> bool {
         let witness = self.consensus.witness.get().is_some();
         let expendable = |metrics: &csv_raft::Metrics| {
@@ -204,7 +202,7 @@ impl Departure {
     }
 }
 
-/// Has that node no vote, and have the others a majority without it and the witness that runs there?
+/// Whether the node has no vote, and the others have quorum without it and a witness that runs on it.
 fn is_expendable(node: NodeId, witness: bool, voters: &[BTreeSet<u64>]) -> bool {
     let own = u64::from(node.0);
     let stays = |voter: &&u64| **voter != own && !(witness && **voter == VoterId::WITNESS.0);

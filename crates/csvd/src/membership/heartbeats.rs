@@ -71,24 +71,21 @@ impl Liveness {
     }
 }
 
-/// What goes on all the time (how busy a node is, an owner's signs of life) is told again after this time to the leader, and by
-/// owners: by their signs a copy of a LUN is known.
+/// Between reports of details (load, disk heartbeats) to the leader, and from owners, whose disk heartbeats reveal copies of a LUN.
 const DETAILS_AGAIN_MS: u64 = 3_000;
-/// To all others, and when nothing has changed. A node of an early release does not say that it has forgotten a report.
+/// Between all other reports without a change.
 const REPORT_AGAIN_MS: u64 = 15_000;
-/// Of the beats between two nodes that do not lead every second is left out, where more than three in a
-/// row have to be missed.
+/// With at least this many allowed misses, two nodes that do not lead exchange only every second heartbeat.
 const MISSES_MIN: u64 = 4;
 
-/// Makes this node's beats.
 pub(crate) struct Beats {
     node: LocalNode,
     consensus: Arc<Consensus>,
     detector: Arc<FailureDetector>,
     reports: Arc<Reports>,
-    /// Number of the report that each node has been sent last, and when.
+    /// The number of the last report that was sent to each node, and when.
     told: Mutex<BTreeMap<NodeId, (u64, u64)>>,
-    /// Nodes that were not sent the last beat.
+    /// The nodes whose last heartbeat was skipped.
     skipped: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -98,7 +95,7 @@ impl Beats {
         Beats { node, consensus, detector, reports, told: Mutex::default(), skipped: Mutex::default() }
     }
 
-    /// What the leader hears counts, and what it says. The others have to know each other too, in case that they lead next.
+    /// Only the leader's heartbeats have an effect. The other nodes exchange them because either may lead next.
     fn is_due(&self, peer: NodeId, leader: Option<VoterId>) -> bool {
         let leads = |node: NodeId| leader == Some(node.0.into());
         let is_between_others = leader.is_some() && !leads(peer) && !leads(self.node.me());
@@ -113,7 +110,7 @@ impl Beats {
         true
     }
 
-    /// This node's report, if there is news for that one.
+    /// This node's report, if one is due for that node.
     fn report(&self, peer: NodeId, leads: bool, first: bool) -> Option<Bytes> {
         let is_wanted = self.reports.take_wanted(peer);
         let ((own_number, json, owns_any), now_ms) = (self.reports.own()?, boot_ms());
@@ -134,7 +131,7 @@ impl BeatSource for Beats {
             return None;
         }
         let metrics = self.consensus.raft().metrics();
-        // Without its database it takes part in nothing: the others have to give it up.
+        // A node without its database must be declared down.
         if metrics.role == csv_raft::Role::Stopped || disk_is_lost(&metrics) {
             return None;
         }
@@ -179,7 +176,7 @@ impl BeatSource for Beats {
     }
 }
 
-/// Has the disk of the database taken longer for a write than it may?
+/// Whether a write of the log has exceeded its limit.
 pub(crate) fn disk_is_lost(metrics: &csv_raft::Metrics) -> bool {
     metrics.write_age_ms.is_some_and(|age_ms| age_ms > DISK_LIMIT_MS)
 }

@@ -30,7 +30,6 @@ impl HistoryCopier {
         HistoryCopier { node, proposer, peers, detector, ledger }
     }
 
-    /// Starts the thread.
     pub(crate) fn watch(self) {
         let (mut keeper, mut round) = (None, 0);
         self.node.clone().repeat("history", move |_| {

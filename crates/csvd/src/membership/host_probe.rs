@@ -1,8 +1,7 @@
-//! Has a node gone, or only its csvd?
+//! Finds out whether a silent node has failed, or only its csvd has exited.
 //!
-//! When beats stay away, the machine is asked: a kernel that lives refuses connections to a port where nobody listens, and one that is
-//! dead or cut off answers nothing. A node whose csvd alone has ended, for an update or by a crash, keeps what it has until the next one
-//! is there ([`csv_cluster::membership`], decision 038). Every node asks, for any may lead next.
+//! A live kernel refuses a connection to a port without a listener, and a dead or partitioned host does not respond. A node whose csvd has
+//! exited keeps its volumes and groups for the next csvd (decision 038). Every node probes, because any may lead next.
 
 use super::heartbeats::Liveness;
 use crate::network::address_book::AddressBook;
@@ -16,10 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 
-/// A machine in the same network answers within this time, or the next question finds it.
+/// A slower host is found by the next probe.
 const ANSWER_LIMIT: Duration = Duration::from_millis(500);
 
-/// What a machine says when somebody wants to connect to its csvd: nobody listens there, or somebody does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reply {
     Refused,
@@ -38,7 +36,7 @@ impl HostProbe {
         HostProbe { liveness, book, probing: Mutex::default() }
     }
 
-    /// Asks the machines of all nodes whose beats stay away, each once at a time.
+    /// Each host has at most one probe at a time.
     pub(crate) fn probe_silent(self: &Arc<Self>) {
         let wait_ms = self.liveness.node.db.read().settings.contact_limit_ms();
         for node in self.liveness.detector.query(|heartbeats| heartbeats.doubtful(wait_ms)) {
@@ -65,7 +63,7 @@ impl HostProbe {
     }
 }
 
-/// `None`: the machine does not answer.
+/// `None` if the host does not respond.
 async fn connect(addr: SocketAddr) -> Option<Reply> {
     match tokio::time::timeout(ANSWER_LIMIT, TcpStream::connect(addr)).await.ok()? {
         Ok(_) => Some(Reply::Accepted),

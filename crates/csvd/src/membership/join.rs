@@ -17,7 +17,6 @@ use uuid::Uuid;
 
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// New ones: a random password.
 pub(super) fn new_secrets() -> Secrets {
     Secrets { smb_password: Uuid::new_v4().simple().to_string(), ..Secrets::default() }
 }
@@ -59,7 +58,7 @@ pub(crate) async fn initialize(consensus: &Consensus, port: u16, init: Init) -> 
     Ok(consensus.propose(Command::Init(Box::new(init)), LIMIT).await.map(drop))
 }
 
-/// A database is never written over.
+/// A database is never overwritten.
 pub(crate) fn aside_remains(config: &LocalConfig) -> Result<()> {
     if let Some(aside) = identity::set_aside(&config.state_dir, unix_ms())? {
         tracing::warn!(aside = %aside.display(), "the existing data was moved aside");
@@ -76,14 +75,14 @@ pub(super) fn make_storage(config: &LocalConfig, identity: &Identity) -> Result<
     Ok(())
 }
 
-/// A cluster lets this machine in: what it gave, and the key by which it knows this machine.
+/// What the cluster has granted to this host, and the key by which it knows it.
 pub(crate) struct Admitted {
     pub(crate) grant: JoinGrant,
     key: NodeKey,
 }
 
 impl Admitted {
-    /// Writes what was given, and makes an empty database. What was there is put aside.
+    /// Stores the grant, and creates an empty database. An existing one is moved aside.
     pub(crate) fn keep(&self, config: &LocalConfig) -> Result<Identity> {
         let Admitted { grant, key } = self;
         let cert = key.certificate(grant.cluster_id, grant.node, &config.node)?;
@@ -95,7 +94,7 @@ impl Admitted {
     }
 }
 
-/// Asks the token's cluster. Nothing is changed on this machine.
+/// Changes nothing on this host.
 pub(crate) async fn ask_to_join(config: &LocalConfig, token: &str, rejoin: bool) -> Result<Admitted> {
     let (addr, token) = (csv_node_tools::address::of_node(config)?, Token::parse(token)?);
     let key = NodeKey::create()?;
@@ -112,7 +111,6 @@ pub(crate) async fn ask_to_join(config: &LocalConfig, token: &str, rejoin: bool)
     Ok(Admitted { grant, key })
 }
 
-/// Makes this machine the witness node of the token's cluster.
 pub(crate) async fn join_as_witness(config: &LocalConfig, token: &str) -> Result<Identity> {
     let admitted = ask_to_join(config, token, false).await?;
     if admitted.grant.node != WITNESS_NODE {

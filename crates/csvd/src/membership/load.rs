@@ -1,4 +1,4 @@
-//! How busy this machine is, for its report: placement and balancing go by it.
+//! Samples this host's load for its report, which placement and balancing use.
 
 use super::system_disk;
 use crate::node::{Callback, LocalNode, Proposer, unix_ms};
@@ -8,28 +8,22 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between two looks. A machine that is busy for a moment is not busy.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// What the node itself keeps at least, in MiB: a tenth of its memory, but not less than this.
+/// The node keeps a tenth of its memory for itself, and at least this.
 const RESERVED_MIB_MIN: u64 = 512;
 
-/// What was seen last.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Seen {
-    /// Processors.
     pub(crate) cpus: u32,
-    /// Memory of the machine, in MiB.
     pub(crate) total_mib: u64,
-    /// Memory in use, in MiB.
     pub(crate) used_mib: u64,
-    /// Processors' time in use, in thousandths of all.
+    /// Of all CPUs together.
     pub(crate) cpu_permille: u32,
     pub(crate) system_disk: Option<DiskSpace>,
     /// Wall clock minus cluster time, which is current only with quorum.
     pub(crate) clock_offset_ms: Option<i64>,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Load(Mutex<Seen>);
 
@@ -40,13 +34,12 @@ impl Load {
 }
 
 impl Seen {
-    /// What virtual machines may have altogether, in MiB, unless the administrator says.
+    /// The default for the memory of all VMs together.
     pub(crate) fn for_machines_mib(&self) -> u64 {
         self.total_mib.saturating_sub((self.total_mib / 10).max(RESERVED_MIB_MIN))
     }
 }
 
-/// The loop.
 pub(crate) async fn watch_load(
     node: LocalNode,
     proposer: Proposer,
@@ -78,7 +71,7 @@ pub(crate) async fn watch_load(
     }
 }
 
-/// All and idle time of all processors together, from `/proc/stat` (proc_stat(5)), in ticks.
+/// The total and the idle ticks of all CPUs, from `/proc/stat` (proc_stat(5)).
 fn cpu_times(stat: &str) -> Option<(u64, u64)> {
     let line = stat.lines().find(|line| line.starts_with("cpu "))?;
     let ticks: Vec<u64> = line.split_whitespace().skip(1).filter_map(|tick| tick.parse().ok()).collect();
@@ -93,7 +86,7 @@ fn busy_permille((all_before, idle_before): (u64, u64), (all, idle): (u64, u64))
     (busy * 1000).checked_div(whole).and_then(|permille| u32::try_from(permille).ok()).unwrap_or(0)
 }
 
-/// All memory and that in use, from `/proc/meminfo` (proc_meminfo(5)), in MiB.
+/// The total and the used memory in MiB, from `/proc/meminfo` (proc_meminfo(5)).
 fn memory(meminfo: &str) -> (u64, u64) {
     let mib = |name: &str| {
         let line = meminfo.lines().find(|line| line.split(':').next() == Some(name));

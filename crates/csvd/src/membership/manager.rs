@@ -1,6 +1,5 @@
-//! What the leader does for all: says who is up and who is down, gives volumes their owners, and keeps the set of voters
-//! as it should be. It proposes what pure functions of `csv-cluster` return; the database refuses what is out of date,
-//! so a leader that is not one any more does no harm.
+//! The leader's work: it declares nodes up and down, places volumes and groups, and maintains the voters. It proposes what pure functions
+//! of `csv-cluster` return. The database refuses what is out of date, so a deposed leader does no harm.
 
 use super::heartbeats::Liveness;
 use super::join::new_secrets;
@@ -22,14 +21,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const TICK: Duration = Duration::from_millis(200);
-/// Who does not lead looks whether he does when something changes, and this often at least.
+/// A node that does not lead checks for that at each change, and at least this often.
 const IDLE_TICK: Duration = Duration::from_secs(1);
 const PROPOSE_LIMIT: Duration = Duration::from_secs(3);
-/// Votes that change in one go.
+/// Changes of voters in one round.
 const STEPS_MAX: usize = 4;
 /// A learner this close behind may vote.
 const LAG_MAX: u64 = 500;
-/// A follower that answered within this time is there.
+/// A follower that has replied within this time counts as live.
 const ACK_AGE_MS_MAX: u64 = 2_000;
 
 pub(crate) struct Manager {
@@ -43,10 +42,9 @@ pub(crate) struct Manager {
 }
 
 impl Manager {
-    /// The loop; runs everywhere and does something on the leader.
     pub(crate) async fn run(self) {
         let (mut changes, mut idle) = (self.consensus.raft().changes(), IDLE_TICK);
-        // In which term this node has led with a majority, and since when without a break.
+        // The term in which this node leads with quorum, and since when without a break.
         let mut quorum_since: Option<(u64, u64)> = None;
         while !self.node.is_stopping() {
             let metrics = self.consensus.raft().metrics();
@@ -54,7 +52,7 @@ impl Manager {
             quorum_since.take_if(|(term, _)| !leads || *term != metrics.term);
             if metrics.role != Role::Leader {
                 idle = match tokio::time::timeout(idle, changes.changed()).await {
-                    // The metrics say so a moment later.
+                    // The metrics follow a moment later.
                     Ok(true) => TICK,
                     Ok(false) => {
                         tokio::time::sleep(IDLE_TICK).await;
@@ -69,19 +67,17 @@ impl Manager {
                 self.note_acknowledgements(&metrics);
                 self.do_lead(since_ms).await;
             }
-            // A change of a report is acted upon at once.
             let _news = tokio::time::timeout(TICK, self.planning.notified()).await;
         }
     }
 
-    /// The witness does not count, since it answers by another way than nodes do.
+    /// The witness does not count, because its replies take another path.
     fn note_acknowledgements(&self, metrics: &Metrics) {
         let nodes = metrics.followers.iter().filter(|(id, _)| Voter(**id).node().is_some());
         let Some(age_ms) = nodes.filter_map(|(_, follower)| follower.ack_age_ms).min() else { return };
         self.liveness.step(&Input::Acknowledged { age_ms, at_ms: self.node.quorum.now_ms() });
     }
 
-    /// `quorum_since_ms`: since when this node has led with a majority.
     async fn do_lead(&self, quorum_since_ms: u64) {
         let commands = {
             let db = self.node.db.read();
@@ -123,7 +119,7 @@ impl Manager {
         if self.node.db.read().nodes.values().any(|node| node.leaving) {
             self.dismiss_nodes().await;
         }
-        // An even number of votes on the way to an odd one tolerates nothing: the steps follow each other at once.
+        // An even number of voters tolerates no more than one less, so the steps follow each other immediately.
         for _ in 0..STEPS_MAX {
             match self.keep_members(&self.consensus.raft().metrics(), quorum_since_ms).await {
                 Ok(true) => {}
@@ -159,7 +155,7 @@ impl Manager {
         }
     }
 
-    /// Every node is a member; who votes is decided by the rules of quorum. One step; true when a vote has changed.
+    /// Takes one step towards the members and voters that the quorum rules want. Returns whether a vote has changed.
     async fn keep_members(&self, metrics: &Metrics, quorum_since_ms: u64) -> Result<bool, String> {
         let text = |error: csv_raft::ProposeError| error.to_string();
         let wanted: BTreeMap<u64, RaftNode> = self
@@ -229,8 +225,7 @@ impl Manager {
         self.carry_out(vec![Command::EventAdd { events: vec![event] }]).await;
     }
 
-    /// Nodes that can vote: heard, answering, and with nearly the whole log. Who votes already may be slow for a while: without
-    /// its vote the next failure could be the end of quorum.
+    /// The nodes that are live and have nearly the whole log. A voter may be slow for a while, because quorum may depend on its vote.
     fn able(&self, metrics: &Metrics) -> BTreeSet<NodeId> {
         let (voters, slow_ms) = (metrics.voter_ids(), self.node.db.read().settings.contact_limit_ms());
         let mut able: BTreeSet<NodeId> = self
@@ -258,14 +253,13 @@ fn witness_answers(metrics: &Metrics) -> bool {
     })
 }
 
-/// False if the disk witness runs on a node that has said goodbye: it still answers, and will stop in a moment.
+/// False if the disk witness runs on a node that has reported its stop: it still replies, but not for long.
 fn holder_may_stay(db: &ClusterDb, me: NodeId, holds_witness: bool) -> bool {
     let mut possible_holders = db.nodes.values().filter(|node| (node.id == me) == holds_witness);
     !matches!(db.quorum.witness, Witness::Disk { .. })
         || possible_holders.any(|node| node.state != NodeState::Down)
 }
 
-/// What the manager of groups sees.
 pub(crate) fn group_view(
     node: &LocalNode,
     consensus: &Consensus,

@@ -56,7 +56,7 @@ impl Rejoin {
     }
 }
 
-/// One that is down needs a number above the one that is known; that of a machine whose clock is behind may be below it.
+/// A node that is down needs a number above the recorded one. A host whose clock is behind may have started with a lower one.
 fn is_given_up(node: &Node, incarnation: u64) -> bool {
     match node.state {
         NodeState::Down => node.incarnation >= incarnation,

@@ -58,7 +58,7 @@ impl SelfFencing {
             }
         }
         let is_starting = self.node.quorum.is_starting();
-        // csvfs may have been running all the time; that csvd was away for a moment is no reason to stop it.
+        // csvfs may have kept running, and a short absence of csvd is no reason to stop it.
         if why.is_some() && is_starting && self.node.quorum.now_ms() <= limit_ms {
             return;
         }
@@ -76,10 +76,10 @@ impl SelfFencing {
     }
 }
 
-/// An engine that has not looked at itself for so long hangs.
+/// Without a check of quorum for this long, csvd counts as hung.
 const LOOK_LIMIT_MS: u64 = 10_000;
 
-/// Does this node do what it has to: look at itself, and do no I/O when it must not? Says why not.
+/// Fails if this node no longer checks its quorum, or does I/O although it must not.
 pub(crate) fn in_control(node: &LocalNode, volumes: &Volumes, groups: &Groups) -> Result<(), String> {
     let stalled_ms = node.quorum.unchecked_for_ms();
     if stalled_ms > LOOK_LIMIT_MS {

@@ -1,4 +1,4 @@
-//! The disk that holds this node's database: its free space, and telling the cluster when it has failed.
+//! The disk with this node's database: its free space, and the report of its failure.
 
 use crate::consensus::Consensus;
 use crate::node::{Failed, LocalNode, new_event, unix_ms};

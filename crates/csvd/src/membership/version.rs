@@ -1,27 +1,23 @@
-//! After an update of its software a node says so: the cluster's feature level can be raised only when every node's record
-//! has one that knows it.
+//! Records this node's software after an upgrade. The feature level can be raised only when every node's record allows it.
 
 use crate::node::{Failed, LocalNode, Proposer};
 use csv_cluster::db::{ClusterDb, Command, FEATURE_LEVEL};
 use csv_types::NodeId;
 use std::time::Duration;
 
-/// Version of this software, for people.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// Between tries.
 const AGAIN: Duration = Duration::from_secs(2);
 
-/// What the database should be told of this software, if it does not know it yet. Nothing before the node is in it.
+/// The command that corrects the node's record, if it has one.
 fn news(db: &ClusterDb, me: NodeId, feature_level: u32, version: &str) -> Option<Command> {
     let known = db.nodes.get(&me)?;
     let same = known.feature_level == feature_level && known.version == version;
     (!same).then(|| Command::NodeVersion { node: me, feature_level, version: version.to_owned() })
 }
 
-/// Runs until the database knows this node's software. It may see an old database first, so it does not end before the
-/// node has been in contact with the majority.
+/// The database may be stale at first, so this does not return before the node has had quorum.
 pub(crate) async fn record(node: LocalNode, proposer: Proposer) {
     while !node.is_stopping() {
         let contact = node.in_contact();
