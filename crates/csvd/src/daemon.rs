@@ -50,10 +50,10 @@ impl Daemon {
         let (role, config) = (&daemon.role, &daemon.config);
         let started = Identity::load(&config.state_dir).and_then(|identity| match identity {
             None => Ok(()),
-            Some(identity) if as_witness => daemon
-                .runtime
-                .block_on(node::start(config, identity))
-                .map(|witness| role.set_witness(witness)),
+            Some(identity) if as_witness => {
+                let witness = daemon.runtime.block_on(node::start(config, identity));
+                witness.map(|witness| role.set_witness(witness))
+            }
             Some(identity) if identity.node == WITNESS_NODE => {
                 bail!("it is a witness node: start csvd with --witness")
             }
@@ -80,20 +80,15 @@ impl Daemon {
         }
         let (identity, init) = join::prepare(&self.config, name, id, settings)?;
         let parts = self.start_parts(identity.clone())?;
-        if let Err(error) = self.runtime.block_on(join::initialize(
-            &parts.liveness.consensus,
-            self.config.cluster_port,
-            init,
-        ))? {
+        let initialized = join::initialize(&parts.liveness.consensus, self.config.cluster_port, init);
+        if let Err(error) = self.runtime.block_on(initialized)? {
             self.runtime.block_on(parts.shutdown());
             identity::set_aside(&self.config.state_dir, unix_ms())?;
             return Err(error.into());
         }
         identity.save(&self.config.state_dir)?;
-        self.role.event(
-            "cluster-created",
-            format!("cluster {name} was created with this node as its first member"),
-        );
+        let text = format!("cluster {name} was created with this node as its first member");
+        self.role.event("cluster-created", text);
         self.role.set_node(parts, name.to_owned());
         Ok(())
     }
@@ -192,11 +187,8 @@ impl Daemon {
         let db = backup::read(path)?;
         let parts =
             self.start_parts(self.runtime.block_on(backup::restore(&self.config, db, others_are_down))?)?;
-        let leads = parts
-            .liveness
-            .consensus
-            .raft()
-            .wait_for(LEAD_LIMIT, |metrics| metrics.role == csv_raft::Role::Leader);
+        let raft = parts.liveness.consensus.raft();
+        let leads = raft.wait_for(LEAD_LIMIT, |metrics| metrics.role == csv_raft::Role::Leader);
         if self.runtime.block_on(leads).is_err() {
             tracing::warn!("the restored cluster has no leader yet");
         }

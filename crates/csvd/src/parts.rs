@@ -113,81 +113,65 @@ impl Parts {
     fn new(
         node: LocalNode,
         control: NodeControl,
-        raft: Arc<Consensus>,
+        consensus: Arc<Consensus>,
         peers: Peers,
         host_name: String,
     ) -> Parts {
-        let proposer = Proposer::new(node.clone(), raft.clone());
-        let (detector, reports) =
-            (Arc::new(FailureDetector::new(node.me())), Arc::new(Reports::new(node.me())));
-        let (routes, groups) =
-            (Arc::new(Routes::new(node.clone(), peers.datagrams())), Arc::new(Groups::new()));
-        let volumes = Arc::new(Volumes::new(node.clone()));
+        let (proposer, quorum) = (Proposer::new(node.clone(), consensus.clone()), control.quorum.clone());
+        let detector = Arc::new(FailureDetector::new(node.me()));
+        let reports = Arc::new(Reports::new(node.me()));
+        let routes = Arc::new(Routes::new(node.clone(), peers.datagrams()));
+        let (volumes, groups) = (Arc::new(Volumes::new(node.clone())), Arc::new(Groups::new()));
+        let liveness = Liveness { node, consensus, proposer, peers, detector, reports, quorum };
+        let Liveness { node, consensus, peers, detector, reports, .. } = liveness.clone();
+        let witness = Arc::new(DiskWitness::new());
+        let view = Arc::new(ClusterView { node, consensus, peers, detector, reports, witness });
+        let (node, consensus) = (|| liveness.node.clone(), || liveness.consensus.clone());
+        let (proposer, peers) = (|| liveness.proposer.clone(), || liveness.peers.clone());
         let service =
-            GroupService::new(node.clone(), proposer.clone(), groups.clone(), peers.clone(), routes.clone());
-        let group_service = Arc::new(service);
-        let view = Arc::new(ClusterView {
-            node: node.clone(),
-            consensus: raft.clone(),
-            peers: peers.clone(),
-            detector: detector.clone(),
-            reports: reports.clone(),
-            witness: Arc::new(DiskWitness::new()),
-        });
+            Arc::new(GroupService::new(node(), proposer(), groups.clone(), peers(), routes.clone()));
         Parts {
-            book: Arc::new(AddressBook::new(node.clone(), peers.clone(), detector.clone())),
-            forwarder: Arc::new(EventForwarder::new(node.clone(), proposer.clone())),
+            book: Arc::new(AddressBook::new(node(), peers(), liveness.detector.clone())),
+            forwarder: Arc::new(EventForwarder::new(node(), proposer())),
             volume_requests: Arc::new(VolumeRequests {
-                node: node.clone(),
-                proposer: proposer.clone(),
+                node: node(),
+                proposer: proposer(),
                 view: view.clone(),
                 volumes: volumes.clone(),
                 host_name,
             }),
-            commands: Commands { node: node.clone(), consensus: raft.clone(), groups: group_service.clone() },
+            commands: Commands { node: node(), consensus: consensus(), groups: service.clone() },
             validator: Validator {
-                node: node.clone(),
-                peers: peers.clone(),
+                node: node(),
+                peers: peers(),
                 view: view.clone(),
                 devices: volumes.clone(),
             },
             removal: Removal {
-                node: node.clone(),
-                proposer: proposer.clone(),
-                peers: peers.clone(),
-                reports: reports.clone(),
+                node: node(),
+                proposer: proposer(),
+                peers: peers(),
+                reports: liveness.reports.clone(),
                 volumes: volumes.clone(),
             },
-            witness_setup: WitnessSetup {
-                node: node.clone(),
-                proposer: proposer.clone(),
-                peers: peers.clone(),
-            },
-            admission: Admission { node: node.clone(), proposer: proposer.clone() },
+            witness_setup: WitnessSetup { node: node(), proposer: proposer(), peers: peers() },
+            admission: Admission { node: node(), proposer: proposer() },
             departure: Departure {
-                node: node.clone(),
-                consensus: raft.clone(),
-                proposer: proposer.clone(),
+                node: node(),
+                consensus: consensus(),
+                proposer: proposer(),
                 groups: groups.clone(),
             },
-            liveness: Liveness {
-                node: node.clone(),
-                consensus: raft,
-                proposer,
-                peers,
-                detector,
-                reports,
-                quorum: control.quorum.clone(),
-            },
+            node: node(),
+            group_service: service,
             clients: Arc::default(),
             listener: Arc::default(),
-            node,
             control,
+            liveness,
             view,
             routes,
             volumes,
             groups,
-            group_service,
         }
     }
 

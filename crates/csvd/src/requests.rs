@@ -1,9 +1,7 @@
 //! Dispatches the requests of csvctl and the API about the cluster to the parts.
 
-use crate::admin::commands::LIMIT;
-use crate::admin::{canonical, open_files};
+use crate::admin::canonical;
 use crate::daemon::Daemon;
-use crate::groups::properties;
 use crate::membership::backup;
 use anyhow::Result;
 use csv_node_tools::request::{Ask, ClusterRequest};
@@ -13,12 +11,11 @@ use std::time::Duration;
 pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> {
     use ClusterRequest as Is;
     let (parts, runtime) = (|| daemon.role.node(), &daemon.runtime);
+    let groups = || parts().map(|parts| parts.group_service.clone());
     match request {
         Is::Create(ask) => reply(ask, |ask| {
-            let settings = ask
-                .settings
-                .iter()
-                .map(|(key, value)| canonical::setting(key, value, daemon.role.config.cluster_port));
+            let port = daemon.role.config.cluster_port;
+            let settings = ask.settings.iter().map(|(key, value)| canonical::setting(key, value, port));
             daemon.create(&ask.name, ask.id, settings.collect::<Result<_>>()?)
         }),
         Is::Join(ask) => reply(ask, |ask| daemon.join(&ask.token)),
@@ -35,13 +32,8 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::Db(ask) => reply(ask, |_| Ok(parts()?.node.db.read().without_secrets())),
         Is::Command(ask) => reply(ask, |ask| parts()?.commands.order(*ask.command)),
         Is::Rehearse(ask) => reply(ask, |ask| parts()?.commands.rehearse(*ask.command)),
-        Is::ResourceTypes(ask) => reply(ask, |ask| {
-            let db = parts()?.node.db.read().clone();
-            properties::describe(&db, ask.kind.as_deref())
-        }),
-        Is::CatchUp(ask) => reply(ask, |_| {
-            runtime.block_on(parts()?.liveness.consensus.see_all(LIMIT)).map_err(anyhow::Error::msg)
-        }),
+        Is::ResourceTypes(ask) => reply(ask, |ask| parts()?.commands.resource_types(ask.kind.as_deref())),
+        Is::CatchUp(ask) => reply(ask, |_| parts()?.commands.catch_up()),
         Is::CatchUpBriefly(ask) => {
             reply(ask, |_| runtime.block_on(parts()?.view.see_all_briefly()).map_err(anyhow::Error::msg))
         }
@@ -52,28 +44,18 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::Networks(ask) => reply(ask, |_| Ok(parts()?.routes.status())),
         Is::BalanceDryRun(ask) => reply(ask, |_| Ok(parts()?.view.balance_dry_run())),
         Is::Control(ask) => reply(ask, |ask| {
-            runtime.block_on(parts()?.group_service.control_resource(&ask.resource, ask.verb, ask.arguments))
+            runtime.block_on(groups()?.control_resource(&ask.resource, ask.verb, ask.arguments))
         }),
-        Is::MoveProgress(ask) => {
-            reply(ask, |ask| runtime.block_on(parts()?.group_service.move_progress(&ask.group)))
-        }
-        Is::GiveUpMove(ask) => {
-            reply(ask, |ask| runtime.block_on(parts()?.group_service.cancel_move(ask.group)))
-        }
-        Is::Line(ask) => {
-            reply(ask, |ask| runtime.block_on(parts()?.group_service.use_line(ask.node, ask.step)))
-        }
+        Is::MoveProgress(ask) => reply(ask, |ask| runtime.block_on(groups()?.move_progress(&ask.group))),
+        Is::GiveUpMove(ask) => reply(ask, |ask| runtime.block_on(groups()?.cancel_move(ask.group))),
+        Is::Line(ask) => reply(ask, |ask| runtime.block_on(groups()?.use_line(ask.node, ask.step))),
         Is::MakeDiskWitness(ask) => reply(ask, |ask| {
             runtime.block_on(parts()?.witness_setup.make_disk_witness(ask.device, ask.name, ask.force))
         }),
         Is::SetWitnessNode(ask) => reply(ask, |ask| {
             let (parts, valid) = (parts()?, Duration::from_secs(ask.valid_s));
-            runtime.block_on(parts.admission.name_witness_node(
-                &parts.witness_setup,
-                ask.name,
-                ask.addr,
-                valid,
-            ))
+            let (admission, setup) = (&parts.admission, &parts.witness_setup);
+            runtime.block_on(admission.name_witness_node(setup, ask.name, ask.addr, valid))
         }),
         Is::ForceStart(ask) => reply(ask, |ask| daemon.force_start(&ask.name)),
         Is::AddVolume(ask) => {
@@ -86,15 +68,7 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
         Is::RecordRepair(ask) => reply(ask, |ask| parts()?.commands.record_repair(ask.key, ask.value)),
         Is::Restore(ask) => reply(ask, |ask| daemon.restore(&ask.path, ask.others_are_down)),
         Is::OpenFiles(ask) => {
-            let parts = parts()?;
-            reply(ask, |ask| {
-                Ok(runtime.block_on(open_files::gather(
-                    &parts.node,
-                    &parts.liveness.peers,
-                    ask.volume,
-                    ask.limit,
-                )))
-            })
+            reply(ask, |ask| Ok(runtime.block_on(parts()?.volume_requests.open_files(ask.volume, ask.limit))))
         }
         Is::Check(ask) => reply(ask, |_| Ok(runtime.block_on(parts()?.validator.check_cluster()))),
         Is::FenceTest(ask) => {

@@ -11,6 +11,7 @@ use csv_api_server::names;
 use csv_cluster::db::volume::health::{damage_key, repair_key, sign_key};
 use csv_cluster::db::{Applied, Command, Witness};
 use csv_lun::{Lun, LunOptions};
+use csv_resource_host::api::TypeInfo;
 use csv_types::config::LocalConfig;
 use csv_types::{NodeId, VolumeId, input};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
-pub(crate) const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = Duration::from_secs(20);
 
 /// A command would give a resource properties that its type does not accept.
 #[derive(Debug, thiserror::Error)]
@@ -119,6 +120,15 @@ impl Commands {
             label_epoch: label.epoch,
         };
         Ok(self.node.runtime.block_on(self.consensus.order(command, LIMIT))?)
+    }
+
+    pub(crate) fn catch_up(&self) -> Result<()> {
+        self.node.runtime.block_on(self.consensus.see_all(LIMIT)).map_err(anyhow::Error::msg)
+    }
+
+    pub(crate) fn resource_types(&self, kind: Option<&str>) -> Result<Vec<TypeInfo>> {
+        let db = self.node.db.read().clone();
+        properties::describe(&db, kind)
     }
 }
 

@@ -3,7 +3,7 @@
 mod audit;
 pub(crate) mod canonical;
 pub(crate) mod commands;
-pub(crate) mod open_files;
+mod open_files;
 pub(crate) mod peer_service;
 mod renewal;
 pub(crate) mod socket;

@@ -1,6 +1,5 @@
 //! Serves requests about a volume, mostly by passing them to its csvfs. A csvfs that does not respond fails only that request.
 
-use super::open_files;
 use super::view::ClusterView;
 use crate::node::{LocalNode, Proposer, unix_ms};
 use crate::supervisor::{Order, Supervisor};
@@ -38,14 +37,8 @@ impl VolumeRequests {
             Request::State { volume } => self.state(volume.as_deref()),
             Request::Events { .. } | Request::Stop => bail!("the request is not about a volume"),
             Request::Fence { volume, node, reason, .. } => {
-                self.node.runtime.block_on(fence_node(
-                    &self.node,
-                    &self.proposer,
-                    volume,
-                    *node,
-                    reason,
-                    FENCE_LIMIT,
-                ))?;
+                let fenced = fence_node(&self.node, &self.proposer, volume, *node, reason, FENCE_LIMIT);
+                self.node.runtime.block_on(fenced)?;
                 Ok(Answer::Ok)
             }
             Request::News { volume } => {
@@ -63,12 +56,7 @@ impl VolumeRequests {
             Request::Crash { volume } => self.crash(volume, request),
             Request::Locks { volume } => {
                 self.find(volume)?;
-                let (rows, silent) = self.node.runtime.block_on(open_files::locks(
-                    &self.node,
-                    &self.view.peers,
-                    &self.volumes,
-                    volume,
-                ));
+                let (rows, silent) = self.node.runtime.block_on(self.locks(volume));
                 Ok(Answer::Locks { rows, silent })
             }
             Request::Fault { volume, fault } if self.is_disk_witness(volume) => {

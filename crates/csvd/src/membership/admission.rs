@@ -39,12 +39,8 @@ impl Admission {
         // The joining host checks the token by its wall clock, and the database by cluster time, which lags behind a clock step.
         let expires =
             |now_ms: u64| now_ms.saturating_add(u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
-        let token = Token::create(
-            self.node.identity.cluster_id,
-            &self.node.identity.cluster_name,
-            doors,
-            expires(unix_ms()),
-        )?;
+        let identity = &self.node.identity;
+        let token = Token::create(identity.cluster_id, &identity.cluster_name, doors, expires(unix_ms()))?;
         let command = Command::TokenAdd {
             sha256: token.sha256(),
             expires_unix_ms: expires(self.proposer.cluster_ms()),

@@ -207,14 +207,10 @@ impl Manager {
         let find = || match self.node.db.read().quorum.witness.clone() {
             Witness::None => None,
             Witness::Disk { name, device, .. } => Some(RaftNode { name, addr: device }),
-            // It has a certificate once it has joined.
-            Witness::Node { name, addr } => self
-                .node
-                .db
-                .read()
-                .properties
-                .get(CERTIFICATE)
-                .map(|_| RaftNode { name, addr: addr.to_string() }),
+            Witness::Node { name, addr } => {
+                let has_joined = self.node.db.read().properties.contains_key(CERTIFICATE);
+                has_joined.then(|| RaftNode { name, addr: addr.to_string() })
+            }
         };
         self.consensus.add_witness(find, PROPOSE_LIMIT).await.map_err(|error| error.to_string())
     }

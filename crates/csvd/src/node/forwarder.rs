@@ -167,13 +167,8 @@ impl EventForwarder {
         let kind = kind_of(&event.kind)?;
         let name = &self.node.identity.name;
         let subject = if event.volume.is_empty() { name } else { &event.volume };
-        Some(new_event(
-            kind,
-            event.unix_ms,
-            Some(self.node.me()),
-            subject,
-            format!("{name}: {}", event.message),
-        ))
+        let message = format!("{name}: {}", event.message);
+        Some(new_event(kind, event.unix_ms, Some(self.node.me()), subject, message))
     }
 }
 

@@ -75,13 +75,8 @@ impl Reconciler {
         } else {
             // A configured device needs no scan, and a repair may have rewritten its label.
             let configured = unknown.iter().filter_map(|(name, id)| {
-                let device = self
-                    .node
-                    .config
-                    .luns
-                    .get(name)
-                    .filter(|device| self.volumes.scanner.carries(device, *id))?;
-                Some((name.clone(), device.clone()))
+                let device = self.node.config.luns.get(name)?;
+                self.volumes.scanner.carries(device, *id).then(|| (name.clone(), device.clone()))
             });
             configured.collect()
         };

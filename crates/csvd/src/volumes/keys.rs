@@ -22,13 +22,8 @@ impl Volumes {
         for (name, generation, key) in
             self.node.memberships().into_iter().filter(|(name, ..)| !to_fence.contains(name))
         {
-            let id = self
-                .node
-                .db
-                .read()
-                .volumes
-                .get(&name)
-                .map_or(VolumeId(uuid::Uuid::nil()), |volume| volume.id);
+            let id = self.node.db.read().volumes.get(&name).map(|volume| volume.id);
+            let id = id.unwrap_or(VolumeId(uuid::Uuid::nil()));
             let found = self.scanner.find(&self.node.config, &[(name.clone(), id)]);
             let Some(device) = found.get(&name) else { continue };
             match unregister(device, key, reservation) {

@@ -142,7 +142,6 @@ impl Worker {
     pub(super) fn note_come(&self, sign: LifeSign) {
         let command = copies::sign_note(&self.node.db.read(), &self.name, sign);
         // The next note makes up for a lost one.
-
         if let Some(command) = command
             && let Err(error) = self.propose(command)
         {

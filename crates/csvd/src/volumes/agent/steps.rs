@@ -48,16 +48,11 @@ impl Worker {
             return self.propose(Command::VolumeStartFailed { name, epoch, node, why });
         }
         // Before the key is noted, so that a refusal does not use up an admission.
-        let tested = match (step, &self.agent.lun) {
-            (Step::Register { generation }, Some(lun)) => fence_test::before_registration(
-                &self.node,
-                &self.proposer,
-                &self.name,
-                lun.path(),
-                *generation,
-            ),
-            _ => Ok(()),
-        };
+        let mut tested = Ok(());
+        if let (Step::Register { generation }, Some(lun)) = (step, &self.agent.lun) {
+            let (node, proposer) = (&self.node, &self.proposer);
+            tested = fence_test::before_registration(node, proposer, &self.name, lun.path(), *generation);
+        }
         let done = tested.and_then(|()| self.execute(step, status));
         if registers {
             self.count_registrations(&done);
