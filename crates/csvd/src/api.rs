@@ -83,7 +83,7 @@ impl Backend for Node {
     }
 
     fn volume(&self, request: &Request) -> Result<Answer> {
-        self.server.carry_out(request).map_err(problem)
+        self.server.execute(request).map_err(problem)
     }
 
     fn ledger(&self) -> &Ledger {

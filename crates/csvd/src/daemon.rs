@@ -8,7 +8,7 @@ use crate::membership::{backup, departure, join};
 use crate::network::trust::WITNESS_NODE;
 use crate::node::{Events, Identity, identity, unix_ms};
 use crate::parts::{LEDGER, Parts};
-use crate::supervisor::process::end_leftovers;
+use crate::supervisor::process::stop_leftovers;
 use crate::volumes::keys::Reservation;
 use crate::witness::node;
 use anyhow::{Context, Result, bail};
@@ -170,7 +170,7 @@ impl Daemon {
         }
         // The new node has another number and key, which no process of the previous one may use.
         stop_previous_hosts(&self.config.run_dir);
-        end_leftovers(&self.config.run_dir);
+        stop_leftovers(&self.config.run_dir);
         let started = admitted.keep(&self.config).and_then(|identity| self.start_parts(identity));
         let parts = started.inspect_err(|error| self.role.note_broken(error))?;
         let name = parts.node.identity.cluster_name.clone();
@@ -212,7 +212,7 @@ impl Daemon {
         forced_start::note(&self.config.state_dir)?;
         self.role
             .event("start-forced", format!("cluster {name} is being started by force on this node alone"));
-        forced_start::start_anew();
+        forced_start::restart_csvd();
         Ok(())
     }
 
@@ -233,7 +233,7 @@ impl Daemon {
             tracing::warn!("{error:#}");
         }
         let return_keys = || parts.volumes.return_keys(&to_fence, Reservation::Stays);
-        self.runtime.block_on(parts.departure.say_goodbye(return_keys));
+        self.runtime.block_on(parts.departure.announce_stop(return_keys));
         self.runtime.block_on(parts.shutdown());
     }
 

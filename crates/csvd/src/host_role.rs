@@ -3,7 +3,7 @@
 use crate::admin::Current;
 use crate::groups::processes::stop_previous_hosts;
 use crate::node::{Events, identity, unix_ms};
-use crate::supervisor::process::end_leftovers;
+use crate::supervisor::process::stop_leftovers;
 use crate::witness::node::{self, WitnessNode};
 use anyhow::{Result, bail};
 use csv_types::config::LocalConfig;
@@ -66,7 +66,7 @@ impl<T: Send + Sync + 'static> HostRole<T> {
         self.event("cluster-not-started", text.clone());
         // No csvd would stop the resources and csvfs of an earlier one when this node is declared down.
         stop_previous_hosts(&self.config.run_dir);
-        end_leftovers(&self.config.run_dir);
+        stop_leftovers(&self.config.run_dir);
         *self.broken.lock() = Some(text);
     }
 

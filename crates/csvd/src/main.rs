@@ -117,7 +117,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
     server.finish();
     drop(running);
     let _expires_anyway = address.join();
-    watchdog.put_out();
+    watchdog.disarm();
     let _ = fs::remove_file(config.run_dir.join("csvd.sock"));
     events.add("", "csvd-ended", "csvd stopped".into());
     events.flush();
@@ -129,7 +129,7 @@ fn collect(current: &Current<(LocalNode, Arc<Volumes>, Arc<EventForwarder>)>) {
     loop {
         std::thread::sleep(COLLECT_EVERY);
         let Ok((node, volumes, forwarder)) = current() else { continue };
-        volumes.all().iter().for_each(|local| local.csvfs.collect_news(&node.events));
+        volumes.all().iter().for_each(|local| local.csvfs.collect_if_due(&node.events));
         node.runtime.block_on(forwarder.forward());
     }
 }

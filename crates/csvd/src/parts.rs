@@ -200,7 +200,7 @@ impl Parts {
                 parts.liveness.peers.start_beats(beats, Duration::from_millis(heartbeat_ms));
             }
             parts.volumes.wake_all();
-            parts.view.witness.look();
+            parts.view.witness.db_changed();
         }));
         Ok(())
     }

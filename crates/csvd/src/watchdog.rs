@@ -46,7 +46,7 @@ impl Watchdog {
     }
 
     /// Disarms the watchdogs, for a graceful stop.
-    pub(crate) fn put_out(self) {
+    pub(crate) fn disarm(self) {
         // The thread runs for as long as its receiver exists.
         let _ = self.stop.send(());
         let _ = self.thread.join();
@@ -67,7 +67,7 @@ fn feed(
             Ok(()) => {
                 let _ = sd_notify::notify(&[NotifyState::Stopping]);
                 if let Some(device) = device {
-                    device.put_out();
+                    device.disarm();
                 }
                 return;
             }
@@ -112,7 +112,7 @@ impl Device {
         self.file.write_all(b"1")
     }
 
-    fn put_out(mut self) {
+    fn disarm(mut self) {
         if let Err(error) = self.file.write_all(b"V") {
             tracing::error!(%error, "cannot disarm the watchdog: it will reset this host");
         }
@@ -152,7 +152,7 @@ mod tests {
         let mut device = Device::open(file.path()).unwrap();
         device.feed().unwrap();
         device.feed().unwrap();
-        device.put_out();
+        device.disarm();
         assert_eq!(fs::read(file.path()).unwrap(), b"11V");
         assert!(Device::open(Path::new("/nowhere/watchdog")).unwrap_err().to_string().contains("driver"));
     }

@@ -79,7 +79,7 @@ impl Handler for PeerService {
         if decoded.by != peer.node_id {
             return Err(refuse(format!("{peer} is not allowed to send commands for {}", decoded.by)));
         }
-        match self.liveness.consensus.give(decoded, PROPOSE_LIMIT).await {
+        match self.liveness.consensus.append(decoded, PROPOSE_LIMIT).await {
             Ok(answer) => Ok(answer.into()),
             Err(ProposeError::NotLeader { leader }) => {
                 Err(ProposeRefusal::NotLeader { leader: leader.map(|(id, _)| id) })

@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 
 /// For each step, which may wait for a busy disk or host.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const CHECK_EVERY: Duration = Duration::from_millis(20);
 
 fn wait(trouble: &str, is_over: impl Fn() -> bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + STEP_LIMIT;
     while !is_over() {
         let limit_s = STEP_LIMIT.as_secs();
         ensure!(Instant::now() < deadline, "{trouble} after {limit_s} s: see csvctl events --local");
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(CHECK_EVERY);
     }
     Ok(())
 }

@@ -136,11 +136,11 @@ impl Server {
 
     fn answer(&self, pid: u32, request: &Request) -> Answer {
         let admitted = audit::admit_volume(request).map(|order| self.note_order(pid, order));
-        let done = admitted.and_then(|()| self.carry_out(request));
+        let done = admitted.and_then(|()| self.execute(request));
         done.unwrap_or_else(|error| Answer::Error { message: format!("{error:#}") })
     }
 
-    pub(crate) fn carry_out(&self, request: &Request) -> anyhow::Result<Answer> {
+    pub(crate) fn execute(&self, request: &Request) -> anyhow::Result<Answer> {
         if let Request::Events { after } = request {
             (self.volumes)().iter().for_each(|requests| requests.volumes.collect_events());
             Ok(Answer::Events { events: self.events.after(*after) })

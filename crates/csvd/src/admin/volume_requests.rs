@@ -43,7 +43,7 @@ impl VolumeRequests {
             }
             Request::News { volume } => {
                 let local = self.find(volume)?;
-                local.csvfs.hear_news();
+                local.csvfs.note_new_events();
                 local.agent.wake();
                 Ok(Answer::Ok)
             }

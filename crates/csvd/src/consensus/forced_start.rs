@@ -31,7 +31,7 @@ pub(crate) fn note(state_dir: &Path) -> Result<()> {
 }
 
 /// Replaces this process with a new csvd, after a moment for csvctl to get its reply. csvfs keeps running.
-pub(crate) fn start_anew() {
+pub(crate) fn restart_csvd() {
     std::thread::spawn(|| {
         std::thread::sleep(ANSWER_TIME);
         let args = std::env::args_os().skip(1);
@@ -45,7 +45,7 @@ pub(crate) fn start_anew() {
 }
 
 /// Executes a recorded request, before the database is opened.
-pub(super) fn carry_out(config: &LocalConfig, identity: &Identity, me: csv_raft::Identity) -> Result<()> {
+pub(super) fn execute(config: &LocalConfig, identity: &Identity, me: csv_raft::Identity) -> Result<()> {
     let path = path(&config.state_dir);
     if !path.exists() {
         return Ok(());

@@ -60,7 +60,7 @@ impl Consensus {
         peers: Peers,
     ) -> anyhow::Result<Consensus> {
         let (me, name, witness) = (identity.node, identity.name.clone(), WitnessSlot::default());
-        forced_start::carry_out(config, identity, identity.voter())?;
+        forced_start::execute(config, identity, identity.voter())?;
         let options = Options {
             storage: directory::open(&identity::raft_dir(&config.state_dir), identity.voter())?,
             state_machine: Box::new(Applier(db.clone())),
@@ -143,7 +143,7 @@ impl Consensus {
     }
 
     /// Appends a command on the leader, with the leader's time. Every command passes here. A new witness is accepted only if there is none.
-    pub(crate) async fn give(
+    pub(crate) async fn append(
         &self,
         mut envelope: Envelope,
         limit: Duration,
@@ -166,7 +166,7 @@ impl Consensus {
     }
 
     async fn lead(&self, envelope: Envelope, limit: Duration) -> Try {
-        match self.give(envelope, limit).await {
+        match self.append(envelope, limit).await {
             Ok(answer) => Try::Done(decoded(&answer)),
             Err(ProposeError::NotLeader { leader }) => {
                 Try::Elsewhere(leader.map(|(id, _)| id), "this node is no longer the leader".to_owned())

@@ -1,7 +1,7 @@
 //! The voter of a disk witness or a witness node.
 //!
 //! **A new witness does not vote before its own database names it.** All witnesses have the same voter number, and only the log up to that
-//! entry shows that the previous one is no voter any more. See [`super::Consensus::give`].
+//! entry shows that the previous one is no voter any more. See [`super::Consensus::append`].
 //!
 //! **It leads only if no node can.** After a partition it may have entries that the remaining node lacks. After [`LEADERLESS`] without a
 //! leader it therefore stands for election, and passes leadership to a node that has caught up.

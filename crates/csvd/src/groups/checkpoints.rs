@@ -24,7 +24,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_EVERY: Duration = Duration::from_secs(5);
 const PROPOSE_LIMIT: Duration = Duration::from_secs(5);
 /// For the last save after a stop, which may have to outlast a change of leader.
 const SAVE_LIMIT: Duration = Duration::from_secs(30);
@@ -147,7 +147,7 @@ impl Checkpoints {
                 // A failed save is repeated in the next round.
                 let _later = self.save_files(&resource, &files, &owner, &mut seen).await;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_EVERY).await;
         }
     }
 
@@ -181,9 +181,9 @@ impl Checkpoints {
         };
         for (key, path) in files {
             let me = self.node.me();
-            let looked = tokio::task::spawn_blocking(move || look(&path, None, me)).await;
+            let read = tokio::task::spawn_blocking(move || read_changed(&path, None, me)).await;
             if let Some((_, value)) =
-                looked.map_err(|error| error.to_string()).and_then(|found| found).map_err(unsaved)?
+                read.map_err(|error| error.to_string()).and_then(|found| found).map_err(unsaved)?
             {
                 self.save_file(&key, value, &owner).await.map_err(|failed| unsaved(failed.to_string()))?;
             }
@@ -229,8 +229,8 @@ impl Checkpoints {
                 None => None,
             };
             let (file, before, me) = (path.clone(), seen.get(&name).cloned(), self.node.me());
-            let looked = tokio::task::spawn_blocking(move || look(&file, before.as_ref(), me)).await;
-            match looked {
+            let read = tokio::task::spawn_blocking(move || read_changed(&file, before.as_ref(), me)).await;
+            match read {
                 Ok(Ok(None)) | Err(_) => {}
                 Ok(Ok(Some((now, value)))) => match self.save_file(&name, value, owner).await {
                     Ok(()) => drop(seen.insert(name, now)),
@@ -314,9 +314,9 @@ fn restore_file(path: &Path, head: &FileHead, bytes: &[u8], me: NodeId) -> Resul
 }
 
 /// The state and contents of a file or setting that has changed since `seen`. A missing one counts as unchanged.
-fn look(name: &str, seen: Option<&Seen>, me: NodeId) -> Result<Option<(Seen, Vec<u8>)>, String> {
+fn read_changed(name: &str, seen: Option<&Seen>, me: NodeId) -> Result<Option<(Seen, Vec<u8>)>, String> {
     match Followed::parse(name) {
-        Some(Followed::File(path)) => look_file(path, seen, me),
+        Some(Followed::File(path)) => read_changed_file(path, seen, me),
         Some(Followed::Setting(path)) => {
             let bytes = match read_setting(&path) {
                 Ok(bytes) => bytes,
@@ -336,7 +336,11 @@ fn look(name: &str, seen: Option<&Seen>, me: NodeId) -> Result<Option<(Seen, Vec
     }
 }
 
-fn look_file(path: &Path, seen: Option<&Seen>, me: NodeId) -> Result<Option<(Seen, Vec<u8>)>, String> {
+fn read_changed_file(
+    path: &Path,
+    seen: Option<&Seen>,
+    me: NodeId,
+) -> Result<Option<(Seen, Vec<u8>)>, String> {
     let cannot = |error: std::io::Error| format!("{} cannot be read: {error}", path.display());
     let mut file = match Place::find(path, false).and_then(|place| place.open()) {
         Ok(file) => file,
@@ -381,12 +385,12 @@ mod tests {
         let path = dir.path().join("deep/app.conf");
         let name = path.to_str().unwrap();
         let (one, two) = (NodeId(1), NodeId(2));
-        assert!(look(name, None, one).unwrap().is_none(), "it is not there yet");
+        assert!(read_changed(name, None, one).unwrap().is_none(), "it is not there yet");
         fs::create_dir(dir.path().join("deep")).unwrap();
         fs::write(&path, b"first\nsecond").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
-        let (seen, kept) = look(name, None, one).unwrap().unwrap();
-        assert!(look(name, Some(&seen), one).unwrap().is_none(), "nothing has changed");
+        let (seen, kept) = read_changed(name, None, one).unwrap().unwrap();
+        assert!(read_changed(name, Some(&seen), one).unwrap().is_none(), "nothing has changed");
 
         // The node that saved it keeps its own, which may be newer.
         fs::write(&path, b"newer").unwrap();
@@ -412,10 +416,10 @@ mod tests {
         let name = path.to_str().unwrap();
         let file = fs::File::create(&path).unwrap();
         file.set_len(FILE_BYTES_MAX + 1).unwrap();
-        assert!(look(name, None, NodeId(1)).unwrap_err().contains("500001 bytes"));
+        assert!(read_changed(name, None, NodeId(1)).unwrap_err().contains("500001 bytes"));
         assert!(restore_one(name, b"no line", NodeId(1)).unwrap_err().contains("cannot parse"));
         file.set_len(FILE_BYTES_MAX).unwrap();
-        let (_, value) = look(name, None, NodeId(64)).unwrap().unwrap();
+        let (_, value) = read_changed(name, None, NodeId(64)).unwrap().unwrap();
         assert!(value.len() <= csv_cluster::db::CHECKPOINT_BYTES_MAX);
     }
 
@@ -431,15 +435,15 @@ mod tests {
         assert!(!dir.path().join("none").exists(), "the kernel has what it has");
 
         let (name, me) = ("sysctl:kernel.ostype", NodeId(1));
-        let (seen, kept) = look(name, None, me).unwrap().unwrap();
+        let (seen, kept) = read_changed(name, None, me).unwrap().unwrap();
         assert_eq!(seen, Seen::Setting(b"Linux\n".to_vec()));
-        assert!(look(name, Some(&seen), me).unwrap().is_none());
+        assert!(read_changed(name, Some(&seen), me).unwrap().is_none());
         // As it is already; the kernel would not take it.
         restore_one(name, &kept, NodeId(2)).unwrap();
         let other =
             FileHead { path: name.into(), node: me, mode: 0, uid: 0, gid: 0, bytes: 4, modified_unix_ns: 0 };
         let refused = restore_one(name, &other.encode(b"BSD\n"), me).unwrap_err();
         assert!(refused.contains("sysctl:kernel.ostype cannot be set"), "{refused}");
-        assert!(look("sysctl:kernel.nothing_of_that_name", None, me).unwrap().is_none());
+        assert!(read_changed("sysctl:kernel.nothing_of_that_name", None, me).unwrap().is_none());
     }
 }

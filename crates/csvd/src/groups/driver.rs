@@ -181,7 +181,7 @@ impl Driver {
             let Ok(message) = self.inbox.try_recv() else { break };
             self.take(message);
         }
-        self.look();
+        self.compare();
     }
 
     fn wait(&self) -> Duration {
@@ -193,7 +193,7 @@ impl Driver {
         next_ms.map_or(lease, |ms| lease.min(Duration::from_millis(ms)))
     }
 
-    fn look(&mut self) {
+    fn compare(&mut self) {
         let membership = self.membership_now();
         if self.changes.has_changed().unwrap_or(false) || membership != self.membership {
             self.changes.mark_unchanged();
@@ -228,7 +228,7 @@ impl Driver {
         }
         self.hosts.cancel_abandoned();
         self.drop_ended();
-        self.end_leftovers();
+        self.stop_leftovers();
         self.feed_pending();
         // In this order, so that the first report of a new incarnation has the paused guests.
         self.report_waiting();
@@ -271,7 +271,7 @@ impl Driver {
         match message {
             Message::Wake => {}
             Message::Host { id, event } if self.hosts.knows(id) => match event {
-                HostEvent::Said(said) => self.hear(id, said),
+                HostEvent::Said(said) => self.host_message(id, said),
                 HostEvent::Gone { why } => self.lose(id, &why),
             },
             Message::Host { .. } => {}
@@ -513,7 +513,7 @@ impl Driver {
         driven.local.step(now, input, &mut effects);
         let generation = driven.local.generation();
         for effect in effects {
-            self.carry_out(name, generation, effect);
+            self.execute(name, generation, effect);
         }
         self.answer_failed_calls();
     }
@@ -531,7 +531,7 @@ impl Driver {
         self.pending.push_back((to.clone(), input));
     }
 
-    fn carry_out(&mut self, name: &str, generation: u64, effect: Effect) {
+    fn execute(&mut self, name: &str, generation: u64, effect: Effect) {
         let local = |call| GroupCall { group: name.to_owned(), generation, call };
         let entry = |entry: Entry, doing: CallKind, call| (entry, Caller::Group(local(call), doing));
         match effect {

@@ -29,7 +29,7 @@ impl Driver {
         }
     }
 
-    pub(super) fn hear(&mut self, id: HostId, said: FromHost) {
+    pub(super) fn host_message(&mut self, id: HostId, said: FromHost) {
         self.hosts.heard(id);
         match said {
             FromHost::Welcome { .. } => {}

@@ -16,7 +16,7 @@ impl Driver {
             || !self.leftovers.is_empty()
     }
 
-    pub(super) fn end_leftovers(&mut self) {
+    pub(super) fn stop_leftovers(&mut self) {
         if !self.knows_what_is_driven() {
             return;
         }

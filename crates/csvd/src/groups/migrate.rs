@@ -31,7 +31,7 @@ const HOLD_EVERY: Duration = Duration::from_secs(10);
 /// A libvirt guest has to migrate all the way back.
 const BACK_LIMIT: Duration = SEND_LIMIT;
 /// Between attempts to record the outcome.
-const TELL_AGAIN: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone)]
 pub(super) struct Order {
@@ -210,7 +210,7 @@ impl Migration {
                     if self.node.is_stopping() {
                         return Err(());
                     }
-                    tokio::time::sleep(TELL_AGAIN).await;
+                    tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(Failed::Refused(refused)) if !self.owns() => {
                     // The group has moved, or was reassigned, so there is nothing to take back.
@@ -219,7 +219,7 @@ impl Migration {
                 }
                 Err(Failed::Refused(refused)) => return self.stay(&refused.to_string()).await,
                 Err(Failed::Unknown(_) | Failed::NoLeader(_)) if self.node.is_stopping() => return Err(()),
-                Err(Failed::Unknown(_) | Failed::NoLeader(_)) => tokio::time::sleep(TELL_AGAIN).await,
+                Err(Failed::Unknown(_) | Failed::NoLeader(_)) => tokio::time::sleep(RETRY_PAUSE).await,
             }
         }
     }
@@ -259,7 +259,7 @@ impl Migration {
             {
                 break;
             }
-            tokio::time::sleep(TELL_AGAIN).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
         Err(())
     }

@@ -5,7 +5,7 @@
 //! their addresses are probed. An old node that returns later is harmless: its key is unknown, it is fenced, and the labels have a later
 //! epoch. The identity is written last, so an interrupted restore can be repeated.
 
-use super::join::{aside_remains, new_node};
+use super::join::{move_remains_aside, new_node};
 use crate::node::{Identity, identity, unix_ms};
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::ClusterDb;
@@ -97,7 +97,7 @@ pub(crate) async fn restore(
     }
     let key = NodeKey::create()?;
     let me = db.restore_on(unix_ms(), &new_node(config, addr, &key))?;
-    nobody_lives(db.id, others).await?;
+    check_none_responds(db.id, others).await?;
     let identity = Identity {
         cluster_id: db.id,
         cluster_name: db.name.clone(),
@@ -107,7 +107,7 @@ pub(crate) async fn restore(
     };
     let cert = key.certificate(db.id, me, &config.node)?;
     write_secrets(&config.secrets_dir, &cert, &key.pem, &db.secrets.smb_password)?;
-    aside_remains(config)?;
+    move_remains_aside(config)?;
     let dir = identity::raft_dir(&config.state_dir);
     std::fs::create_dir_all(identity::dir(&config.state_dir))
         .with_context(|| format!("cannot create {}", dir.display()))?;
@@ -119,7 +119,7 @@ pub(crate) async fn restore(
 }
 
 /// Fails if a host responds as a node of that cluster, with whatever key.
-async fn nobody_lives(cluster: Uuid, others: BTreeMap<String, SocketAddr>) -> Result<()> {
+async fn check_none_responds(cluster: Uuid, others: BTreeMap<String, SocketAddr>) -> Result<()> {
     let mut asked = tokio::task::JoinSet::new();
     for (name, addr) in others {
         asked.spawn(async move { (name, who_is_at(addr, ASK_LIMIT).await) });

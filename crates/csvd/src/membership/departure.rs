@@ -95,7 +95,7 @@ impl Departure {
     }
 
     /// After csvfs has exited: returns this node's keys, so that it need not be fenced, and reports it as stopped.
-    pub(crate) async fn say_goodbye(&self, return_keys: impl FnOnce() -> Vec<(String, u32)>) {
+    pub(crate) async fn announce_stop(&self, return_keys: impl FnOnce() -> Vec<(String, u32)>) {
         if !self.node.is_up() {
             return;
         }

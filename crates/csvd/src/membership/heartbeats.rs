@@ -29,15 +29,15 @@ pub(crate) struct Liveness {
 
 impl Liveness {
     pub(crate) fn step(&self, input: &Input) {
-        self.membership_news(&self.detector.step(input));
+        self.handle(&self.detector.step(input));
     }
 
     /// Returns whether the heartbeat has a report that the agents must see.
     pub(crate) fn receive(&self, from: NodeId, beat: &Beat) -> bool {
         let (out, is_late) = self.detector.receive(from, beat, self.node.quorum.now_ms());
-        self.membership_news(&out);
+        self.handle(&out);
         if !is_late {
-            self.quorum.hear(beat);
+            self.quorum.receive(beat);
             if beat.leader == Some(from.0.into()) && beat.term == self.consensus.raft().metrics().term {
                 self.consensus.follow_clock(beat.sent_unix_ms);
             }
@@ -52,8 +52,8 @@ impl Liveness {
         report.is_ok_and(|report| self.reports.store(from, &report))
     }
 
-    fn membership_news(&self, news: &[Output]) {
-        for output in news {
+    fn handle(&self, outputs: &[Output]) {
+        for output in outputs {
             match output {
                 Output::Heard { node, .. } => self.peers.retry_now(*node),
                 Output::Missed { node, silent_ms } => {
@@ -84,7 +84,7 @@ pub(crate) struct Beats {
     detector: Arc<FailureDetector>,
     reports: Arc<Reports>,
     /// The number of the last report that was sent to each node, and when.
-    told: Mutex<BTreeMap<NodeId, (u64, u64)>>,
+    sent: Mutex<BTreeMap<NodeId, (u64, u64)>>,
     /// The nodes whose last heartbeat was skipped.
     skipped: Mutex<BTreeSet<NodeId>>,
 }
@@ -92,7 +92,7 @@ pub(crate) struct Beats {
 impl Beats {
     pub(crate) fn of(from: &Liveness) -> Beats {
         let Liveness { node, consensus, detector, reports, .. } = from.clone();
-        Beats { node, consensus, detector, reports, told: Mutex::default(), skipped: Mutex::default() }
+        Beats { node, consensus, detector, reports, sent: Mutex::default(), skipped: Mutex::default() }
     }
 
     /// Only the leader's heartbeats have an effect. The other nodes exchange them because either may lead next.
@@ -115,12 +115,12 @@ impl Beats {
         let is_wanted = self.reports.take_wanted(peer);
         let ((own_number, json, owns_any), now_ms) = (self.reports.own()?, boot_ms());
         let again_ms = if leads || owns_any { DETAILS_AGAIN_MS } else { REPORT_AGAIN_MS };
-        let mut told = self.told.lock();
-        let known = told.get(&peer).filter(|_| !first && !is_wanted);
+        let mut sent = self.sent.lock();
+        let known = sent.get(&peer).filter(|_| !first && !is_wanted);
         if known.is_some_and(|(number, at_ms)| *number == own_number && now_ms < at_ms + again_ms) {
             return None;
         }
-        told.insert(peer, (own_number, now_ms));
+        sent.insert(peer, (own_number, now_ms));
         Some(json)
     }
 }
@@ -142,12 +142,13 @@ impl BeatSource for Beats {
         let standing = metrics.speaks_since_ms().map(|quorum_age_ms| {
             let db = self.node.db.read();
             let log_index = metrics.last_log.unwrap_or(0);
-            let said = self.detector.query(|heard| Standing::of(&db, heard, peer, quorum_age_ms, log_index));
+            let standing =
+                self.detector.query(|heard| Standing::of(&db, heard, peer, quorum_age_ms, log_index));
             csv_net::Standing {
-                up_as: said.up_as,
-                heard_as: said.heard_as,
-                heard_boot_ms: said.heard_ms,
-                log_index: said.log_index,
+                up_as: standing.up_as,
+                heard_as: standing.heard_as,
+                heard_boot_ms: standing.heard_ms,
+                log_index: standing.log_index,
             }
         });
         Some(Beat {

@@ -59,7 +59,7 @@ pub(crate) async fn initialize(consensus: &Consensus, port: u16, init: Init) -> 
 }
 
 /// A database is never overwritten.
-pub(crate) fn aside_remains(config: &LocalConfig) -> Result<()> {
+pub(crate) fn move_remains_aside(config: &LocalConfig) -> Result<()> {
     if let Some(aside) = identity::set_aside(&config.state_dir, unix_ms())? {
         tracing::warn!(aside = %aside.display(), "the existing data was moved aside");
     }
@@ -67,7 +67,7 @@ pub(crate) fn aside_remains(config: &LocalConfig) -> Result<()> {
 }
 
 pub(super) fn make_storage(config: &LocalConfig, identity: &Identity) -> Result<()> {
-    aside_remains(config)?;
+    move_remains_aside(config)?;
     let dir = identity::raft_dir(&config.state_dir);
     std::fs::create_dir_all(identity::dir(&config.state_dir))
         .with_context(|| format!("cannot create {}", dir.display()))?;

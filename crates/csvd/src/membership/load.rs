@@ -8,12 +8,12 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// The node keeps a tenth of its memory for itself, and at least this.
 const RESERVED_MIB_MIN: u64 = 512;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct Sample {
     pub(crate) cpus: u32,
     pub(crate) total_mib: u64,
     pub(crate) used_mib: u64,
@@ -25,15 +25,15 @@ pub(crate) struct Seen {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Load(Mutex<Seen>);
+pub(crate) struct Load(Mutex<Sample>);
 
 impl Load {
-    pub(crate) fn get(&self) -> Seen {
+    pub(crate) fn get(&self) -> Sample {
         *self.0.lock()
     }
 }
 
-impl Seen {
+impl Sample {
     /// The default for the memory of all VMs together.
     pub(crate) fn for_machines_mib(&self) -> u64 {
         self.total_mib.saturating_sub((self.total_mib / 10).max(RESERVED_MIB_MIN))
@@ -65,9 +65,9 @@ pub(crate) async fn watch_load(
             .cut_off()
             .is_none()
             .then(|| unix_ms().wrapping_sub(proposer.cluster_ms()).cast_signed());
-        *load.0.lock() = Seen { cpus, total_mib, used_mib, cpu_permille, system_disk, clock_offset_ms };
+        *load.0.lock() = Sample { cpus, total_mib, used_mib, cpu_permille, system_disk, clock_offset_ms };
         report_changed();
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_EVERY).await;
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn the_node_keeps_something_for_itself() {
-        let seen = |total_mib| Seen { total_mib, ..Seen::default() }.for_machines_mib();
+        let seen = |total_mib| Sample { total_mib, ..Sample::default() }.for_machines_mib();
         assert_eq!((seen(100_000), seen(2_000), seen(100)), (90_000, 1_488, 0));
     }
 }

@@ -89,11 +89,11 @@ impl Manager {
             };
             self.liveness.detector.query(|heartbeats| verdicts(&db, heartbeats, observer))
         };
-        self.carry_out(commands).await;
+        self.propose_all(commands).await;
         if migrate::is_pending(&self.node.db.read()) {
             let voters = self.consensus.raft().metrics().voter_ids().into_iter().map(Voter).collect();
             let migration = migrate::plan(&self.node.db.read(), &voters);
-            return self.carry_out(Vec::from_iter(migration)).await;
+            return self.propose_all(Vec::from_iter(migration)).await;
         }
         let commands = {
             let view = View {
@@ -103,7 +103,7 @@ impl Manager {
             };
             plan(&self.node.db.read(), &view)
         };
-        self.carry_out(commands).await;
+        self.propose_all(commands).await;
         let commands = {
             let led_ms = Some(self.node.quorum.now_ms().saturating_sub(quorum_since_ms));
             let view = GroupView {
@@ -112,9 +112,9 @@ impl Manager {
             };
             csv_cluster::groups::manager::plan(&self.node.db.read(), &view)
         };
-        self.carry_out(commands).await;
+        self.propose_all(commands).await;
         if self.node.db.read().secrets_are_out {
-            self.carry_out(vec![Command::SecretsSet { secrets: new_secrets() }]).await;
+            self.propose_all(vec![Command::SecretsSet { secrets: new_secrets() }]).await;
         }
         if self.node.db.read().nodes.values().any(|node| node.leaving) {
             self.dismiss_nodes().await;
@@ -147,7 +147,7 @@ impl Manager {
         }
     }
 
-    async fn carry_out(&self, commands: Vec<Command>) {
+    async fn propose_all(&self, commands: Vec<Command>) {
         for command in commands {
             if let Err(error) = self.consensus.propose(command.clone(), PROPOSE_LIMIT).await {
                 tracing::debug!(?command, %error, "a command of the manager was not carried out");
@@ -184,7 +184,7 @@ impl Manager {
         if decision.voters != current {
             let voters = decision.voters.iter().map(|voter| voter.0).collect();
             self.consensus.raft().change_voters(voters, PROPOSE_LIMIT).await.map_err(text)?;
-            self.tell_voters(decision.reason).await;
+            self.report_voters(decision.reason).await;
             return Ok(true);
         }
         let stays = |id: u64| wanted.contains_key(&id) || (id == Voter::WITNESS.0 && self.has_witness());
@@ -215,10 +215,10 @@ impl Manager {
         self.consensus.add_witness(find, PROPOSE_LIMIT).await.map_err(|error| error.to_string())
     }
 
-    async fn tell_voters(&self, reason: String) {
+    async fn report_voters(&self, reason: String) {
         let event =
             new_event(EventKind::VotersChanged, unix_ms(), None, &self.node.identity.cluster_name, reason);
-        self.carry_out(vec![Command::EventAdd { events: vec![event] }]).await;
+        self.propose_all(vec![Command::EventAdd { events: vec![event] }]).await;
     }
 
     /// The nodes that are live and have nearly the whole log. A voter may be slow for a while, because quorum may depend on its vote.

@@ -36,7 +36,10 @@ impl Rejoin {
         let now = self.node.incarnation();
         let known = {
             let db = self.node.db.read();
-            db.nodes.get(&self.node.me()).filter(|node| is_given_up(node, now)).map(|node| node.incarnation)
+            db.nodes
+                .get(&self.node.me())
+                .filter(|node| needs_new_incarnation(node, now))
+                .map(|node| node.incarnation)
         };
         let Some(known) = known else { return };
         if !self.volumes.all().iter().all(|local| local.agent.is_quiet()) || !self.groups.is_quiet() {
@@ -57,7 +60,7 @@ impl Rejoin {
 }
 
 /// A node that is down needs a number above the recorded one. A host whose clock is behind may have started with a lower one.
-fn is_given_up(node: &Node, incarnation: u64) -> bool {
+fn needs_new_incarnation(node: &Node, incarnation: u64) -> bool {
     match node.state {
         NodeState::Down => node.incarnation >= incarnation,
         NodeState::Up | NodeState::Isolated => node.incarnation > incarnation,
@@ -94,16 +97,16 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_down_begins_a_new_life_whatever_its_clock_says() {
-        assert!(is_given_up(&node(NodeState::Down, 5), 5));
+    fn a_node_that_is_down_takes_a_new_incarnation_whatever_its_clock_says() {
+        assert!(needs_new_incarnation(&node(NodeState::Down, 5), 5));
         // It booted with its clock behind, so its number is below that of its former life.
-        assert!(is_given_up(&node(NodeState::Down, 5), 3));
+        assert!(needs_new_incarnation(&node(NodeState::Down, 5), 3));
         // It was heard in its new life, and the leader has not said so yet.
-        assert!(!is_given_up(&node(NodeState::Down, 5), 6));
+        assert!(!needs_new_incarnation(&node(NodeState::Down, 5), 6));
         for state in [NodeState::Up, NodeState::Isolated] {
-            assert!(is_given_up(&node(state, 5), 3));
-            assert!(!is_given_up(&node(state, 5), 5));
+            assert!(needs_new_incarnation(&node(state, 5), 3));
+            assert!(!needs_new_incarnation(&node(state, 5), 5));
         }
-        assert!(!is_given_up(&node(NodeState::Joining, 0), 5));
+        assert!(!needs_new_incarnation(&node(NodeState::Joining, 0), 5));
     }
 }

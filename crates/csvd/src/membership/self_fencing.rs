@@ -77,12 +77,12 @@ impl SelfFencing {
 }
 
 /// Without a check of quorum for this long, csvd counts as hung.
-const LOOK_LIMIT_MS: u64 = 10_000;
+const STALL_LIMIT_MS: u64 = 10_000;
 
 /// Fails if this node no longer checks its quorum, or does I/O although it must not.
 pub(crate) fn in_control(node: &LocalNode, volumes: &Volumes, groups: &Groups) -> Result<(), String> {
     let stalled_ms = node.quorum.unchecked_for_ms();
-    if stalled_ms > LOOK_LIMIT_MS {
+    if stalled_ms > STALL_LIMIT_MS {
         return Err(format!("the engine has been stalled for {stalled_ms} ms"));
     }
     let grace_ms = Timers::of(&node.db.read()).watchdog_grace_ms;
@@ -91,7 +91,7 @@ pub(crate) fn in_control(node: &LocalNode, volumes: &Volumes, groups: &Groups) -
         return Err("resources are online on this node although they must be stopped".to_owned());
     }
     for local in volumes.all() {
-        if let Some(silence) = local.agent.stands_still() {
+        if let Some(silence) = local.agent.stalled_for() {
             return Err(format!("the agent of {} has been stalled for {} s", local.name, silence.as_secs()));
         }
         if must_stop && local.agent.does_io() {

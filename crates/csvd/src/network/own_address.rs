@@ -57,7 +57,7 @@ impl AddressWatch {
             let db = self.node.db.read();
             let Some(known) = db.nodes.get(&self.node.me()).map(|node| node.addr) else { return false };
             let is_named = self.node.config.addr.is_none_or(|addr| addr == known);
-            let wanted = to_property(&tellable(&here, known, &floating(&db)));
+            let wanted = to_property(&to_record(&here, known, &floating(&db)));
             let key = addresses_key(self.node.me());
             let told = db.properties.get(&key).cloned();
             (key, told, wanted, known, is_named && here.iter().any(|net| net.addr() == known))
@@ -66,7 +66,7 @@ impl AddressWatch {
             let original = clones::original_at(&self.secrets, [known].into(), self.node.config.cluster_port);
             if self.node.runtime.block_on(original).is_some() {
                 // Both hosts have started at the same time. The next csvd refuses to take part, and says why.
-                forced_start::start_anew();
+                forced_start::restart_csvd();
                 return true;
             }
             let since = *self.wrong_since.get_or_insert_with(Instant::now);
@@ -135,7 +135,7 @@ pub(crate) fn address_of(resource: &Resource) -> Option<IpAddr> {
 }
 
 /// One address of this host in each network, beginning with the one by which the cluster knows it.
-fn tellable(here: &[IpNet], known: IpAddr, floating: &BTreeSet<IpAddr>) -> Vec<IpNet> {
+fn to_record(here: &[IpNet], known: IpAddr, floating: &BTreeSet<IpAddr>) -> Vec<IpNet> {
     let mut told: Vec<IpNet> = here.iter().filter(|net| net.addr() == known).copied().collect();
     let is_a_network =
         |net: &&IpNet| net.prefix_len() < net.max_prefix_len() && !floating.contains(&net.addr());
@@ -157,7 +157,7 @@ mod tests {
         let here = ["10.0.0.50/24", "10.0.0.7/24", "10.0.0.1/24", "10.1.0.1/24", "10.9.9.9/32"].map(net);
         let moves = BTreeSet::from([net("10.0.0.50/24").addr()]);
         let known = net("10.0.0.1/24").addr();
-        assert_eq!(tellable(&here, known, &moves), [net("10.0.0.1/24"), net("10.1.0.1/24")]);
-        assert_eq!(tellable(&here[..2], known, &moves), [net("10.0.0.7/24")], "its own one is gone");
+        assert_eq!(to_record(&here, known, &moves), [net("10.0.0.1/24"), net("10.1.0.1/24")]);
+        assert_eq!(to_record(&here[..2], known, &moves), [net("10.0.0.7/24")], "its own one is gone");
     }
 }

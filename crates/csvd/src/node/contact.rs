@@ -16,7 +16,7 @@ pub(crate) struct Confirmed {
 }
 
 impl Confirmed {
-    pub(crate) fn hear(&mut self, beat: &Beat) {
+    pub(crate) fn receive(&mut self, beat: &Beat) {
         if let Some(said) = beat.standing {
             self.standing = Some(Standing {
                 up_as: said.up_as,
@@ -39,13 +39,13 @@ impl Confirmed {
 
 /// A stall after which quorum has not been confirmed yet.
 #[derive(Debug, Default)]
-pub(crate) struct Slept {
+pub(crate) struct Stall {
     /// Of the last stall; greater than any before.
     mark: Option<u64>,
     asking: bool,
 }
 
-impl Slept {
+impl Stall {
     pub(crate) fn begin(&mut self, mark: u64) {
         self.mark = Some(mark);
     }
@@ -120,14 +120,14 @@ pub(crate) mod tests {
         let said = |up_as| csv_net::Standing { up_as, heard_as: 5, heard_boot_ms: 800, log_index: 12 };
         let mut confirmed = Confirmed::default();
         let follower = Metrics { applied: Some(11), ..metrics(Role::Follower, 2) };
-        confirmed.hear(&Beat { sent_boot_ms: 1, ..beat(7, 2, true) });
+        confirmed.receive(&Beat { sent_boot_ms: 1, ..beat(7, 2, true) });
         assert_eq!(confirmed.contact_ms(&follower, 5, 1_000), None, "it may be heard by nobody");
-        confirmed.hear(&Beat { standing: Some(said(5)), sent_boot_ms: 1, ..beat(7, 2, true) });
+        confirmed.receive(&Beat { standing: Some(said(5)), sent_boot_ms: 1, ..beat(7, 2, true) });
         assert_eq!(confirmed.contact_ms(&follower, 5, 9_000), Some(800));
         // It led itself until its disk got slow, and does not know of the election.
         let held_up = Metrics { quorum_age_ms: Some(20_000), term: 6, ..metrics(Role::Leader, 1) };
         assert_eq!(confirmed.contact_ms(&held_up, 5, 21_000), Some(1_000));
-        confirmed.hear(&Beat { standing: Some(said(0)), sent_boot_ms: 1, ..beat(7, 2, true) });
+        confirmed.receive(&Beat { standing: Some(said(0)), sent_boot_ms: 1, ..beat(7, 2, true) });
         assert_eq!(
             confirmed.contact_ms(&follower, 5, 1_100),
             None,
@@ -140,7 +140,7 @@ pub(crate) mod tests {
     fn a_new_leader_has_the_contact_that_it_had_as_a_follower() {
         let standing = csv_net::Standing { up_as: 5, heard_as: 5, heard_boot_ms: 9_900, log_index: 12 };
         let mut confirmed = Confirmed::default();
-        confirmed.hear(&Beat { standing: Some(standing), ..beat(7, 2, true) });
+        confirmed.receive(&Beat { standing: Some(standing), ..beat(7, 2, true) });
         // Acknowledgements of an earlier term of its own are old.
         let leader = Metrics { quorum_age_ms: Some(11_000), ..metrics(Role::Leader, 1) };
         assert_eq!(confirmed.contact_ms(&leader, 5, 11_100), Some(9_900));
@@ -152,18 +152,18 @@ pub(crate) mod tests {
 
     #[test]
     fn a_sleep_is_over_when_the_majority_was_asked_after_it() {
-        let mut slept = Slept::default();
-        assert_eq!((slept.is_unconfirmed(), slept.next_to_ask()), (false, None));
-        slept.begin(5);
-        assert_eq!((slept.is_unconfirmed(), slept.next_to_ask()), (true, Some(5)));
-        assert_eq!(slept.next_to_ask(), None, "one asks already");
-        assert!(!slept.asked(5, false));
-        assert_eq!(slept.next_to_ask(), Some(5));
+        let mut stall = Stall::default();
+        assert_eq!((stall.is_unconfirmed(), stall.next_to_ask()), (false, None));
+        stall.begin(5);
+        assert_eq!((stall.is_unconfirmed(), stall.next_to_ask()), (true, Some(5)));
+        assert_eq!(stall.next_to_ask(), None, "one asks already");
+        assert!(!stall.asked(5, false));
+        assert_eq!(stall.next_to_ask(), Some(5));
         // The answer to that is of before the second sleep.
-        slept.begin(9);
-        assert!(!slept.asked(5, true) && slept.is_unconfirmed());
-        assert_eq!(slept.next_to_ask(), Some(9));
-        assert!(slept.asked(9, true) && !slept.is_unconfirmed());
+        stall.begin(9);
+        assert!(!stall.asked(5, true) && stall.is_unconfirmed());
+        assert_eq!(stall.next_to_ask(), Some(9));
+        assert!(stall.asked(9, true) && !stall.is_unconfirmed());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Whether this node has quorum, and since when. [`super::contact`] says what counts as contact.
 
 use super::Clock;
-use super::contact::{Confirmed, Slept};
+use super::contact::{Confirmed, Stall};
 use csv_net::Beat;
 use csv_raft::Metrics;
 use parking_lot::Mutex;
@@ -28,7 +28,7 @@ struct State {
     has_started: bool,
     contact_ms: Option<u64>,
     confirmed: Confirmed,
-    slept: Slept,
+    stall: Stall,
 }
 
 impl QuorumWatch {
@@ -88,23 +88,23 @@ impl QuorumWriter {
         QuorumWriter(QuorumWatch { started_ms: clock.boot_ms(), clock, state: Arc::new(Mutex::new(state)) })
     }
 
-    pub(crate) fn hear(&self, beat: &Beat) {
-        self.0.state.lock().confirmed.hear(beat);
+    pub(crate) fn receive(&self, beat: &Beat) {
+        self.0.state.lock().confirmed.receive(beat);
     }
 
     /// This node has stalled. No contact counts until `mark` has come back from the cluster.
     pub(crate) fn stalled(&self, mark: u64) {
-        self.0.state.lock().slept.begin(mark);
+        self.0.state.lock().stall.begin(mark);
     }
 
     /// The mark to send, unless it is being sent.
     pub(crate) fn next_mark_to_send(&self) -> Option<u64> {
-        self.0.state.lock().slept.next_to_ask()
+        self.0.state.lock().stall.next_to_ask()
     }
 
     pub(crate) fn mark_sent(&self, mark: u64, sent_ms: u64, has_come_back: bool) {
         let state = &mut *self.0.state.lock();
-        if state.slept.asked(mark, has_come_back) {
+        if state.stall.asked(mark, has_come_back) {
             state.contact_ms = state.contact_ms.max(Some(sent_ms));
         }
     }
@@ -113,7 +113,7 @@ impl QuorumWriter {
     pub(crate) fn check(&self, metrics: &Metrics, incarnation: u64) -> bool {
         let state = &mut *self.0.state.lock();
         state.checked_at_ms = self.0.now_ms();
-        let is_awake = !state.slept.is_unconfirmed();
+        let is_awake = !state.stall.is_unconfirmed();
         let newest_ms =
             state.confirmed.contact_ms(metrics, incarnation, self.0.clock.boot_ms()).filter(|_| is_awake);
         // Contact from before this csvd started does not count.

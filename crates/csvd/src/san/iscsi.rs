@@ -23,9 +23,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Between looks at the paths' counters.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// The same while one of them is slow.
-const LOOK_SOON: Duration = Duration::from_millis(250);
+const CHECK_SOON: Duration = Duration::from_millis(250);
 /// Between looks for paths; and between all looks where there are none of iSCSI.
 const FIND_EVERY: Duration = Duration::from_secs(10);
 /// When the I/O of a path has stood still for so long, the other paths to the LUN are tried.
@@ -127,7 +127,7 @@ impl Watch {
         for path in one_of_each {
             self.examine(node, path, now, &mut reached);
         }
-        if slow.is_empty() { LOOK_EVERY } else { LOOK_SOON }
+        if slow.is_empty() { CHECK_EVERY } else { CHECK_SOON }
     }
 
     /// Paths whose I/O has stood still for so long.

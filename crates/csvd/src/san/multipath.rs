@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// For so long programs may wait at a device that has begun to queue again.
 const TABLES_EVERY: Duration = Duration::from_millis(500);
 /// multipathd answers late while its checkers wait for a dead array.
@@ -49,7 +49,7 @@ pub(crate) fn watch(node: &LocalNode, volumes: Arc<dyn VolumeDevices>) {
 }
 
 fn look_at_tables(volumes: &dyn VolumeDevices, queueing: &Queueing) -> Duration {
-    let mut next = LOOK_EVERY;
+    let mut next = CHECK_EVERY;
     for (volume, device) in volumes.devices() {
         let Some((name, uuid)) = map_of(&device) else { continue };
         next = TABLES_EVERY;
@@ -259,7 +259,7 @@ fn look(node: &LocalNode, volumes: &dyn VolumeDevices, queueing: &Queueing, told
     }
     check_paths(node, volumes, told);
     paths::release_unused(node, volumes);
-    LOOK_EVERY
+    CHECK_EVERY
 }
 
 /// Name of a device as device-mapper has it, if it is a multipath one.

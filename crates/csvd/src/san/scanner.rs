@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-const LOOK_LIMIT: Duration = Duration::from_secs(5);
+const QUERY_LIMIT: Duration = Duration::from_secs(5);
 /// Between scans while no disk comes or goes. One that was unreadable may have recovered.
 const AGAIN_EVERY: Duration = Duration::from_secs(30);
 
@@ -33,7 +33,7 @@ pub(crate) struct LunScanner {
 }
 
 impl LunScanner {
-    /// The devices of these volumes, from the configuration or by their labels. Takes up to [`LOOK_LIMIT`], plus a call of multipath.
+    /// The devices of these volumes, from the configuration or by their labels. Takes up to [`QUERY_LIMIT`], plus a call of multipath.
     pub(crate) fn find(
         &self,
         local: &LocalConfig,
@@ -51,7 +51,7 @@ impl LunScanner {
             return found;
         }
         let disks = disks();
-        let answers = self.ask(&disks, LOOK_LIMIT, label_of);
+        let answers = self.ask(&disks, QUERY_LIMIT, label_of);
         *self.last.lock() = Some((disks.clone(), Instant::now()));
         for (name, id) in unknown {
             if let Some(device) = pick(&disks, &answers, id).map(multipath::combined) {
@@ -74,7 +74,7 @@ impl LunScanner {
 
     /// Whether the device responds, and has this volume's label.
     pub(crate) fn carries(&self, device: &Path, id: VolumeId) -> bool {
-        self.carries_within(device, id, LOOK_LIMIT)
+        self.carries_within(device, id, QUERY_LIMIT)
     }
 
     pub(crate) fn carries_within(&self, device: &Path, id: VolumeId, limit: Duration) -> bool {
@@ -192,7 +192,7 @@ pub(crate) fn disks_below(device: &OsStr) -> Vec<String> {
 }
 
 /// The disk heartbeat, if the device has a label.
-pub(crate) fn sign_of(device: &Path) -> Option<LifeSign> {
+pub(crate) fn disk_heartbeat(device: &Path) -> Option<LifeSign> {
     label_of(device).map(|(_volume, sign)| sign)
 }
 

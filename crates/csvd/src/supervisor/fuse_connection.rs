@@ -1,13 +1,8 @@
-//! The FUSE connection of a volume, kept over the end of its csvfs (decision 035).
+//! The FUSE connection of a volume, which survives the exit of its csvfs (decision 035).
 //!
-//! A connection ends with the last descriptor of its /dev/fuse, and with it every file that programs have
-//! open there. So csvd opens /dev/fuse, csvfs gets it as its standard input and mounts the volume with it,
-//! and both have it. Of a csvfs that an earlier csvd has started, csvd takes a copy.
-//!
-//! The next csvfs gets the same one as long as the connection lives and the book is there in which csvfs
-//! notes what programs have open. A csvfs that cannot go on with it ends it and makes another, of which csvd
-//! takes a copy. csvfs removes the book when it unmounts the volume, and csvd when csvfs ends again and again:
-//! then some request may be what ends it.
+//! A connection ends with the last descriptor of its /dev/fuse. So csvd opens the device and passes it to csvfs as standard input, or
+//! copies it from a csvfs that it adopts. The next csvfs gets the same one while the connection and the restart state file exist. csvfs
+//! removes that file when it unmounts, and csvd after repeated early exits, which one request may be causing.
 
 use super::mount_point;
 use super::process::Process;
@@ -19,22 +14,21 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// So many csvfs in a row may end early before their connection is given up.
-const SHORT_LIVES_MAX: u32 = 8;
+/// So many csvfs in a row may end early before their connection is closed.
+const EARLY_EXITS_MAX: u32 = 8;
 /// Ending before this is early.
-const SHORT_LIFE: Duration = Duration::from_secs(2);
+const EARLY_EXIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 struct State {
     device: Option<OwnedFd>,
-    short_lives: u32,
+    early_exits: u32,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct Connection {
     mount_point: MountPoint,
-    book: PathBuf,
+    restart_file: PathBuf,
     state: Mutex<State>,
 }
 
@@ -43,13 +37,13 @@ pub(crate) struct Connection {
 pub(crate) struct Given {
     /// Absent when there is no /dev/fuse, which csvfs explains.
     pub(crate) device: Option<OwnedFd>,
-    /// Programs may have files open through it.
-    pub(crate) goes_on: bool,
+    /// Applications may have files open through it.
+    pub(crate) survives: bool,
 }
 
 impl Connection {
-    pub(crate) fn new(mount_point: MountPoint, book: PathBuf) -> Connection {
-        Connection { mount_point, book, state: Mutex::default() }
+    pub(crate) fn new(mount_point: MountPoint, restart_file: PathBuf) -> Connection {
+        Connection { mount_point, restart_file, state: Mutex::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -59,40 +53,40 @@ impl Connection {
     /// For the csvfs that is about to be started.
     pub(crate) fn give(&self) -> Given {
         let state = &mut *self.state();
-        let goes_on = self.may_go_on(state);
-        if !goes_on {
+        let survives = self.may_survive(state);
+        if !survives {
             self.end_locked(state);
             state.device = File::options().read(true).write(true).open("/dev/fuse").ok().map(OwnedFd::from);
         }
         let device = state.device.as_ref().and_then(|device| device.try_clone().ok());
-        Given { device, goes_on }
+        Given { device, survives }
     }
 
-    /// For a csvfs that is to go on with the connection later. `None` when nobody could.
+    /// For a csvfs that is to continue with the connection later. `None` when nobody could.
     pub(crate) fn share(&self) -> Option<OwnedFd> {
         let state = self.state();
-        state.device.as_ref().filter(|_| self.may_go_on(&state))?.try_clone().ok()
+        state.device.as_ref().filter(|_| self.may_survive(&state))?.try_clone().ok()
     }
 
-    /// Is there a connection, and the book that tells what programs have open?
-    fn may_go_on(&self, state: &State) -> bool {
-        self.book.exists() && state.device.as_ref().is_some_and(is_alive)
+    /// Is there a connection, and the restart state file that tells what applications have open?
+    fn may_survive(&self, state: &State) -> bool {
+        self.restart_file.exists() && state.device.as_ref().is_some_and(is_alive)
     }
 
-    /// A csvfs runs that has another connection: an earlier csvd has started it, or it could not go on with the one
-    /// that it was given. One of a former release keeps no book, and so nobody could go on with its connection.
+    /// A csvfs runs that has another connection: an earlier csvd has started it, or it could not continue with the one
+    /// that it was given. One of a former release keeps no book, and so nobody could continue with its connection.
     pub(crate) fn follow(&self, process: &Process) {
         let state = &mut *self.state();
-        if self.book.exists() && !state.device.as_ref().is_some_and(is_alive) {
+        if self.restart_file.exists() && !state.device.as_ref().is_some_and(is_alive) {
             state.device = process.copy_device("/dev/fuse");
         }
     }
 
-    /// csvfs has ended by itself after this time. True when files that programs have open are lost with it.
+    /// csvfs has ended by itself after this time. True when files that applications have open are lost with it.
     pub(crate) fn left(&self, lived: Duration) -> bool {
         let state = &mut *self.state();
-        state.short_lives = if lived < SHORT_LIFE { state.short_lives + 1 } else { 0 };
-        if state.short_lives < SHORT_LIVES_MAX && self.book.exists() {
+        state.early_exits = if lived < EARLY_EXIT { state.early_exits + 1 } else { 0 };
+        if state.early_exits < EARLY_EXITS_MAX && self.restart_file.exists() {
             return false;
         }
         let are_lost = state.device.as_ref().is_some_and(is_alive);
@@ -105,15 +99,15 @@ impl Connection {
         self.end_locked(&mut self.state());
     }
 
-    /// From now on the connection ends with csvfs, which ends it in good order.
+    /// From now on the connection ends with csvfs, which ends it gracefully.
     pub(crate) fn leave(&self) {
         self.state().device = None;
     }
 
     fn end_locked(&self, state: &mut State) {
-        state.short_lives = 0;
+        state.early_exits = 0;
         // There may be none.
-        let _removed = fs::remove_file(&self.book);
+        let _removed = fs::remove_file(&self.restart_file);
         if state.device.take().is_some_and(|device| is_alive(&device)) {
             mount_point::end_connection(&self.mount_point.path());
         }
@@ -134,12 +128,12 @@ mod tests {
     #[test]
     fn a_device_that_nobody_has_mounted_is_no_connection() {
         let dir = tempfile::tempdir().unwrap();
-        let book = dir.path().join("Volume1.book");
-        fs::write(&book, "").unwrap();
-        let connection = Connection::new(MountPoint::new(dir.path(), "mount"), book.clone());
+        let restart_file = dir.path().join("Volume1.book");
+        fs::write(&restart_file, "").unwrap();
+        let connection = Connection::new(MountPoint::new(dir.path(), "mount"), restart_file.clone());
         let first = connection.give();
-        assert!(!first.goes_on && !book.exists(), "the book belongs to no connection");
-        fs::write(&book, "").unwrap();
-        assert!(!connection.give().goes_on);
+        assert!(!first.survives && !restart_file.exists(), "the book belongs to no connection");
+        fs::write(&restart_file, "").unwrap();
+        assert!(!connection.give().survives);
     }
 }

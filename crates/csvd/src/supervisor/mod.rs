@@ -1,16 +1,7 @@
-//! Supervision of one volume's csvfs.
+//! Supervises one volume's csvfs: adopts or starts it, restarts it with a backoff, and stops it on an [`Order`].
 //!
-//! ```text
-//!            adopt                     process ends
-//!   (start) ---------------> Running ---------------> Backoff --(time)--> (start)
-//!      └── nobody there: wait for permit() ── spawn ──^
-//!      any state --order Stop, Remove--> SIGTERM, 20 s, SIGKILL --> Ended
-//!      any state --order StayDead (power cut)--> when the process ends: wait for Stop
-//! ```
-//!
-//! One thread runs `supervise`; others give orders and ask. A csvfs outlives csvd: a new csvd finds it by its socket
-//! (whose peer credentials name the process) and adopts it. If csvd dies between spawning and writing the pid
-//! file, the socket still leads to the process. One that does not answer for long is killed ([`unresponsive`]).
+//! One thread runs `supervise`. A start needs the agent's `permit`. A csvfs outlives csvd, and the next csvd finds it by its socket, even
+//! if the pid file was never written. One that does not respond for long is killed ([`unresponsive`]).
 
 mod fuse_connection;
 pub(crate) mod launcher;
@@ -37,13 +28,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use successor::Successor;
-use unresponsive::{HUNG_LIMIT, LOOK_EVERY, MustStop, SILENT_LIMIT, Silence};
+use unresponsive::{CHECK_EVERY, HUNG_LIMIT, MustStop, SILENT_LIMIT, Silence};
 
 /// Wait before a csvfs that ended early is started again; doubles from there.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// Longest wait before a restart.
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
-/// A csvfs that ran this long is started again at once: programs wait for it.
+/// A csvfs that ran this long is started again immediately: applications wait for it.
 const HEALTHY_AFTER: Duration = Duration::from_secs(2);
 /// A csvfs that was killed and is held in the kernel for so long waits for its own mount.
 const HELD_LIMIT: Duration = Duration::from_secs(30);
@@ -55,8 +46,8 @@ const ADOPT_LIMIT: Duration = Duration::from_secs(10);
 const EVENTS_EVERY: Duration = Duration::from_secs(5);
 /// One that has answered within this time need not be asked whether it lives.
 const LIVES_FOR: Duration = Duration::from_secs(3);
-/// For an answer to what csvfs knows at once.
-const LOOK_LIMIT: Duration = Duration::from_secs(2);
+/// For an answer to what csvfs knows immediately.
+const QUERY_LIMIT: Duration = Duration::from_secs(2);
 
 /// What the supervisor has to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,8 +72,8 @@ impl Order {
 struct Status {
     order: Order,
     pid: Option<i32>,
-    /// It was looked whether an earlier csvd's csvfs runs.
-    looked: bool,
+    /// It is known whether an earlier csvd's csvfs runs.
+    is_known: bool,
     /// csvfs may be started, once.
     permit: bool,
     ended: bool,
@@ -108,7 +99,6 @@ pub(crate) struct VolumePaths {
     pub(crate) mount_point: MountPoint,
 }
 
-/// See the module's text.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
     pub(crate) name: String,
@@ -121,7 +111,7 @@ pub(crate) struct Supervisor {
     /// Which process of csvfs has answered last, and when.
     answered: Mutex<Option<(i32, Instant)>>,
     /// csvfs has events that were not fetched.
-    news: AtomicBool,
+    has_events: AtomicBool,
     listener: Mutex<Option<Listener>>,
     must_stop: MustStop,
     connection: Connection,
@@ -144,8 +134,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Supervisor {
     pub(crate) fn new(name: String, paths: VolumePaths, must_stop: MustStop) -> std::io::Result<Supervisor> {
-        let book = paths.run_dir.join(format!("{name}.book"));
-        let connection = Connection::new(paths.mount_point.clone(), book);
+        let restart_file = paths.run_dir.join(format!("{name}.book"));
+        let connection = Connection::new(paths.mount_point.clone(), restart_file);
         Ok(Supervisor {
             name,
             paths,
@@ -154,7 +144,7 @@ impl Supervisor {
             status: Mutex::new(Status {
                 order: Order::Run,
                 pid: None,
-                looked: false,
+                is_known: false,
                 permit: false,
                 ended: false,
             }),
@@ -162,7 +152,7 @@ impl Supervisor {
             cursor: Mutex::default(),
             kept: Mutex::default(),
             answered: Mutex::default(),
-            news: AtomicBool::new(false),
+            has_events: AtomicBool::new(false),
             listener: Mutex::default(),
             must_stop,
             successor: Mutex::default(),
@@ -177,7 +167,7 @@ impl Supervisor {
         self.paths.run_dir.join(format!("{}.pid", self.name))
     }
 
-    /// Gives an order; the supervisor acts on it at once.
+    /// Gives an order; the supervisor acts on it immediately.
     pub(crate) fn order(&self, order: Order) {
         lock(&self.status).order = order;
         self.changed.notify_all();
@@ -194,7 +184,7 @@ impl Supervisor {
     }
 
     /// Has csvfs ended with no I/O under way? It removes its socket last of all; one that was killed, or whose path has failed, leaves it.
-    pub(crate) fn has_ended_in_order(&self) -> bool {
+    pub(crate) fn has_exited_cleanly(&self) -> bool {
         !self.socket().exists()
     }
 
@@ -213,10 +203,10 @@ impl Supervisor {
             let mut status = lock(&self.status);
             status.pid = pid;
             status.permit = false;
-            status.looked |= pid.is_some();
+            status.is_known |= pid.is_some();
         }
         self.changed.notify_all();
-        self.tell();
+        self.notify();
     }
 
     /// Passes a request on to csvfs.
@@ -225,12 +215,12 @@ impl Supervisor {
     }
 
     /// Asks what is asked several times a second, so over one connection. Whoever finds it busy makes his own.
-    pub(crate) fn look(&self, request: &Request) -> Result<Answer, ClientError> {
-        let Ok(mut kept) = self.kept.try_lock() else { return self.ask(request, LOOK_LIMIT) };
+    pub(crate) fn query(&self, request: &Request) -> Result<Answer, ClientError> {
+        let Ok(mut kept) = self.kept.try_lock() else { return self.ask(request, QUERY_LIMIT) };
         let pid = self.pid();
         let mut client = match kept.take().filter(|(of, _)| Some(*of) == pid) {
             Some((_, client)) => client,
-            None => Client::connect(&self.socket(), LOOK_LIMIT)?,
+            None => Client::connect(&self.socket(), QUERY_LIMIT)?,
         };
         let answer = client.call(request);
         if matches!(answer, Ok(_) | Err(ClientError::Refused(_))) {
@@ -242,7 +232,7 @@ impl Supervisor {
 
     /// `None` if csvfs does not respond.
     pub(crate) fn role_status(&self) -> Option<RoleStatus> {
-        let Ok(Answer::Role { status }) = self.look(&Request::RoleStatus { volume: self.name.clone() })
+        let Ok(Answer::Role { status }) = self.query(&Request::RoleStatus { volume: self.name.clone() })
         else {
             return None;
         };
@@ -250,17 +240,17 @@ impl Supervisor {
     }
 
     /// csvfs says that it has events, so the next collection fetches them.
-    pub(crate) fn hear_news(&self) {
-        self.news.store(true, Ordering::Release);
+    pub(crate) fn note_new_events(&self) {
+        self.has_events.store(true, Ordering::Release);
     }
 
     /// Fetches csvfs's new events into the log, if there can be any.
-    pub(crate) fn collect_news(&self, log: &Events) {
+    pub(crate) fn collect_if_due(&self, log: &Events) {
         let is_due = {
             let cursor = lock(&self.cursor);
             cursor.pid != self.pid() || cursor.fetched.is_none_or(|at| at.elapsed() >= EVENTS_EVERY)
         };
-        if is_due || self.news.load(Ordering::Acquire) {
+        if is_due || self.has_events.load(Ordering::Acquire) {
             self.collect_events(log);
         }
     }
@@ -276,9 +266,9 @@ impl Supervisor {
         if new_process {
             *cursor = Cursor { pid, ..Cursor::default() };
         }
-        self.news.store(false, Ordering::Release);
+        self.has_events.store(false, Ordering::Release);
         cursor.fetched = Some(Instant::now());
-        if let Ok(Answer::Events { events }) = self.look(&Request::Events { after: cursor.after }) {
+        if let Ok(Answer::Events { events }) = self.query(&Request::Events { after: cursor.after }) {
             cursor.after = events.last().map_or(cursor.after, |event| event.seq);
             log.import(events, new_process);
         }
@@ -362,9 +352,9 @@ impl Supervisor {
     /// csvfs is not there: waits until it may be started. False when there is another order now.
     fn wait_permitted(&self) -> bool {
         let mut status = lock(&self.status);
-        status.looked = true;
+        status.is_known = true;
         drop(status);
-        self.tell();
+        self.notify();
         status = lock(&self.status);
         while status.order == Order::Run && !status.permit {
             status = self.changed.wait(status).unwrap_or_else(PoisonError::into_inner);
@@ -375,7 +365,7 @@ impl Supervisor {
     /// csvfs may be started now, if it does not run. Holds for one start.
     pub(crate) fn permit(&self) {
         let mut status = lock(&self.status);
-        if status.looked && status.pid.is_none() {
+        if status.is_known && status.pid.is_none() {
             status.permit = true;
             self.changed.notify_all();
         }
@@ -384,12 +374,12 @@ impl Supervisor {
     /// Is it certain that csvfs does not run?
     pub(crate) fn is_absent(&self) -> bool {
         let status = lock(&self.status);
-        status.looked && status.pid.is_none()
+        status.is_known && status.pid.is_none()
     }
 
-    fn tell(&self) {
-        if let Some(Listener(tell)) = &*lock(&self.listener) {
-            tell();
+    fn notify(&self) {
+        if let Some(Listener(notify)) = &*lock(&self.listener) {
+            notify();
         }
     }
 
@@ -410,7 +400,7 @@ impl Supervisor {
         let (mut silence, mut hung) = (Silence::default(), Silence::default());
         let mut held: Option<Instant> = None;
         loop {
-            match process.wait(Some(&self.wake), Some(LOOK_EVERY)) {
+            match process.wait(Some(&self.wake), Some(CHECK_EVERY)) {
                 Ok(Woken::Order) => {
                     let _ = rustix::io::read(&self.wake, &mut [0u8; 8]);
                     if lock(&self.status).order.ends() {
@@ -420,8 +410,8 @@ impl Supervisor {
                 }
                 Ok(Woken::Timeout) if !self.has_answered() && process.is_held_dead() => {
                     // The file system of a coordinator may take its time to be unmounted.
-                    let goes_on = lock(&self.status).order == Order::Run;
-                    if held.get_or_insert_with(Instant::now).elapsed() >= HELD_LIMIT || !goes_on {
+                    let survives = lock(&self.status).order == Order::Run;
+                    if held.get_or_insert_with(Instant::now).elapsed() >= HELD_LIMIT || !survives {
                         mount_point::end_connection(&self.paths.mount_point.path());
                     }
                 }
@@ -474,8 +464,8 @@ impl Supervisor {
         let why = self.must_stop.why();
         let answers = why.is_none() && self.has_answered() || self.answers();
         let now = Instant::now();
-        let has_to_stop = silence.look(now, SILENT_LIMIT, why.is_some(), || answers);
-        let hangs = hung.look(now, HUNG_LIMIT, true, || answers);
+        let has_to_stop = silence.check(now, SILENT_LIMIT, why.is_some(), || answers);
+        let hangs = hung.check(now, HUNG_LIMIT, true, || answers);
         let why = match why {
             Some(why) if has_to_stop => format!(", and I/O must stop on this node ({why})"),
             _ if hangs => format!(" for {} s", HUNG_LIMIT.as_secs()),
@@ -487,7 +477,7 @@ impl Supervisor {
     }
 
     fn answers(&self) -> bool {
-        self.look(&Request::RoleStatus { volume: self.name.clone() }).is_ok()
+        self.query(&Request::RoleStatus { volume: self.name.clone() }).is_ok()
     }
 
     /// Has the csvfs that runs now answered just before?
@@ -502,7 +492,7 @@ impl Supervisor {
         if !matches!(process.wait(None, Some(STOP_LIMIT)), Ok(Woken::Exited)) {
             tracing::warn!(volume = self.name, "csvfs did not exit within 20 s of SIGTERM; killing it");
             process.signal(Signal::KILL);
-            if !matches!(process.wait(None, Some(LOOK_EVERY)), Ok(Woken::Exited)) && process.is_held_dead() {
+            if !matches!(process.wait(None, Some(CHECK_EVERY)), Ok(Woken::Exited)) && process.is_held_dead() {
                 mount_point::end_connection(&self.paths.mount_point.path());
             }
             if !matches!(process.wait(None, Some(STOP_LIMIT)), Ok(Woken::Exited)) {
@@ -515,11 +505,8 @@ impl Supervisor {
         csv_sys::replace::atomically(&self.pid_file(), format!("{pid}\n"), csv_sys::replace::PUBLIC)
     }
 
-    /// Starts the csvfs that is installed now beside the one that runs, whose place it takes as soon as that one ends. Returns when it is
+    /// Starts the csvfs that is installed now next to the one that runs, whose place it takes as soon as that one ends. Returns when it is
     /// ready. Where no files can outlive csvfs there is none.
-    ///
-    /// # Errors
-    /// It cannot go on with the open files.
     pub(crate) fn start_successor(&self) -> anyhow::Result<()> {
         let Some(device) = self.connection.share() else { return Ok(()) };
         let config = self.paths.config.to_string_lossy();
@@ -545,13 +532,13 @@ impl Supervisor {
 
     fn spawn(&self, log: &Events) -> anyhow::Result<Process> {
         let successor = lock(&self.successor).take();
-        let Given { device, goes_on } = self.connection.give();
+        let Given { device, survives } = self.connection.give();
         // Whoever looks at a mount that goes on waits for the csvfs that is to be started.
-        if !goes_on && let Some(hidden) = mount_point::prepare(&self.paths.mount_point.path())? {
+        if !survives && let Some(hidden) = mount_point::prepare(&self.paths.mount_point.path())? {
             log.add(&self.name, "files-hidden", hidden);
         }
         let config = self.paths.config.to_string_lossy();
-        let process = match successor.filter(|_| goes_on).and_then(Successor::begin) {
+        let process = match successor.filter(|_| survives).and_then(Successor::begin) {
             Some(process) => process,
             None => Process::spawn(&self.paths.program, &self.args(&config), device, None)?,
         };

@@ -59,7 +59,7 @@ fn detach_dead_mount(mount_point: &Path) {
 
 /// Ends the connection of a csvfs that was killed and cannot end: a thread of it waits in the kernel for its
 /// own mount, for a page to be written back perhaps, and the connection would end with the process. Its
-/// programs are told ENOTCONN.
+/// applications are told ENOTCONN.
 pub(crate) fn end_connection(mount_point: &Path) {
     match unmount(mount_point, UnmountFlags::FORCE | UnmountFlags::DETACH) {
         Ok(()) | Err(Errno::INVAL) => {}

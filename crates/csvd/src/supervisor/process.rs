@@ -28,7 +28,6 @@ pub(crate) enum Woken {
     Timeout,
 }
 
-/// See the module's text.
 #[derive(Debug)]
 pub(crate) struct Process {
     pid: Pid,
@@ -137,7 +136,7 @@ impl Process {
 }
 
 /// Ends every csvfs that an earlier csvd of this run directory started. Waits until they are gone.
-pub(crate) fn end_leftovers(run_dir: &Path) {
+pub(crate) fn stop_leftovers(run_dir: &Path) {
     let Ok(entries) = fs::read_dir(run_dir) else { return };
     let mut ended = Vec::new();
     for path in entries.filter_map(|entry| Some(entry.ok()?.path())) {

@@ -1,14 +1,7 @@
-//! The csvfs that is to take the place of one that still serves (`csvctl volume renew`).
+//! The csvfs that is to replace a running one (`csvctl volume renew`).
 //!
-//! ```text
-//! csvd ── start ──> successor: program loaded, configuration and book understood
-//!      <─ "ready", or why it cannot go on: then the present csvfs stays
-//!                   the present csvfs ends
-//!      ── a byte ─> successor serves
-//! ```
-//!
-//! So programs wait only for what cannot be done before. The two talk by a socket, which is the successor's standard output. When
-//! it closes before the byte, because csvd has ended or does not need the successor any more, the successor ends.
+//! It loads its configuration and the restart state file, and then reports on its standard output, a socket, whether it is ready. A byte
+//! from csvd makes it serve, once the previous csvfs has exited. If the socket closes first, it exits.
 
 use super::process::Process;
 use anyhow::{Context, ensure};
@@ -37,9 +30,6 @@ pub(crate) struct Successor {
 
 impl Successor {
     /// Starts it and waits until it is ready. `device` is the FUSE connection with which it is to go on.
-    ///
-    /// # Errors
-    /// It cannot take the place of the present csvfs; it says why.
     pub(crate) fn start(program: &Path, args: &[&str], device: OwnedFd) -> anyhow::Result<Successor> {
         let (socket, its_own) = UnixStream::pair().context("no socket")?;
         socket.set_read_timeout(Some(READY_LIMIT))?;

@@ -1,16 +1,15 @@
-//! A csvfs that does not answer cannot be told to stop its I/O. It is ended after a while, sooner while this node must do none:
-//! what it has mounted and what it has open then end with it.
+//! A csvfs that does not respond cannot be told to stop its I/O. It is killed after a while, and sooner if this node must do none.
 
 use std::time::{Duration, Instant};
 
 /// Between looks at a csvfs that has to be still.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long it may fail to answer. (The other nodes wait longer before they take anything over from a node that
-/// cannot be fenced; one that can be is fenced at once.)
+/// cannot be fenced; one that can be is fenced immediately.)
 pub(crate) const SILENT_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 10 });
 
-/// How long it may fail to answer when nothing else is the matter. Whoever has files open there stands still all that time;
-/// when it has ended, programs get errors, and machines of the cluster are started again.
+/// How long it may fail to answer when nothing else is the matter. Whoever has files open there stalls all that time;
+/// when it has ended, applications get errors, and machines of the cluster are started again.
 pub(crate) const HUNG_LIMIT: Duration = Duration::from_secs(30);
 
 /// Why this node must do no I/O on a volume, if so.
@@ -32,7 +31,7 @@ impl std::fmt::Debug for MustStop {
     }
 }
 
-/// Since when one process does not answer although it must be still.
+/// Since when one process does not respond although it must be still.
 #[derive(Debug, Default)]
 pub(crate) struct Silence {
     since: Option<Instant>,
@@ -41,7 +40,7 @@ pub(crate) struct Silence {
 
 impl Silence {
     /// True once, when it was silent for longer than `limit`. `answers` is asked only where it matters.
-    pub(crate) fn look(
+    pub(crate) fn check(
         &mut self,
         now: Instant,
         limit: Duration,
@@ -67,13 +66,13 @@ mod tests {
     fn only_silence_without_a_break_while_it_must_stop_counts() {
         let (start, mut silence) = (Instant::now(), Silence::default());
         let at = |s: u64| start + Duration::from_secs(s);
-        assert!(!silence.look(at(0), LIMIT, true, || false));
-        assert!(!silence.look(at(9), LIMIT, true, || true), "it answers");
-        assert!(!silence.look(at(11), LIMIT, true, || false));
-        assert!(!silence.look(at(20), LIMIT, false, || panic!("nobody need be asked")));
-        assert!(!silence.look(at(22), LIMIT, true, || false));
-        assert!(!silence.look(at(31), LIMIT, true, || false));
-        assert!(silence.look(at(32), LIMIT, true, || false));
-        assert!(!silence.look(at(50), LIMIT, true, || false), "it is killed once");
+        assert!(!silence.check(at(0), LIMIT, true, || false));
+        assert!(!silence.check(at(9), LIMIT, true, || true), "it answers");
+        assert!(!silence.check(at(11), LIMIT, true, || false));
+        assert!(!silence.check(at(20), LIMIT, false, || panic!("nobody need be asked")));
+        assert!(!silence.check(at(22), LIMIT, true, || false));
+        assert!(!silence.check(at(31), LIMIT, true, || false));
+        assert!(silence.check(at(32), LIMIT, true, || false));
+        assert!(!silence.check(at(50), LIMIT, true, || false), "it is killed once");
     }
 }

@@ -85,7 +85,7 @@ impl Lun for Device {
     }
 
     fn disk_heartbeat(&self) -> Option<LifeSign> {
-        scanner::sign_of(&self.path)
+        scanner::disk_heartbeat(&self.path)
     }
 
     fn wrong_disk(&self, volume: &Volume, known: Option<LifeSign>) -> Option<WrongDisk> {

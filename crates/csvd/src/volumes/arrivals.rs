@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(5);
+pub(crate) const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// Limits the restarts of a csvfs that finds no LUN although there is one.
 const RESTART_EVERY: Duration = Duration::from_secs(60);
 /// For csvfs to write its data back before it exits.
@@ -25,15 +25,15 @@ pub(crate) struct Arrivals(Mutex<Past>);
 
 #[derive(Debug, Default)]
 struct Past {
-    looked: Option<Instant>,
+    scanned: Option<Instant>,
     restarted: BTreeMap<String, Instant>,
 }
 
 impl Past {
     fn is_due(&mut self, now: Instant) -> bool {
-        let due = self.looked.is_none_or(|at| now.duration_since(at) >= LOOK_EVERY);
+        let due = self.scanned.is_none_or(|at| now.duration_since(at) >= CHECK_EVERY);
         if due {
-            self.looked = Some(now);
+            self.scanned = Some(now);
         }
         due
     }
@@ -50,7 +50,7 @@ fn found_none(report: &VolumeReport) -> bool {
 
 impl Reconciler {
     /// Returns the volumes whose LUN has appeared. Their agents have ended, and must be restarted. Blocks.
-    pub(crate) fn look_again(&self, wanted: &BTreeMap<String, VolumeId>) -> BTreeSet<String> {
+    pub(crate) fn find_arrived(&self, wanted: &BTreeMap<String, VolumeId>) -> BTreeSet<String> {
         if self.node.quorum.is_starting()
             || self.node.quorum.cut_off().is_some()
             || !self.arrivals.0.lock().is_due(Instant::now())
@@ -142,8 +142,8 @@ mod tests {
 
         let (start, mut past) = (Instant::now(), Past::default());
         assert!(past.is_due(start));
-        assert!(!past.is_due(start + LOOK_EVERY / 2));
-        assert!(past.is_due(start + LOOK_EVERY));
+        assert!(!past.is_due(start + CHECK_EVERY / 2));
+        assert!(past.is_due(start + CHECK_EVERY));
         past.restarted.insert("Volume1".into(), start);
         assert!(!past.may_restart("Volume1", start + RESTART_EVERY / 2));
         assert!(past.may_restart("Volume1", start + RESTART_EVERY) && past.may_restart("Volume2", start));

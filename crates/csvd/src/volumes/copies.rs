@@ -59,7 +59,7 @@ pub(super) fn sign_note(db: &ClusterDb, volume: &str, sign: LifeSign) -> Option<
 }
 
 /// The name of an owner that is up, and whose report has not arrived yet.
-pub(crate) fn untold(local: &LocalNode, reports: &Reports, volume: &str) -> Option<String> {
+pub(crate) fn unreported_owner(local: &LocalNode, reports: &Reports, volume: &str) -> Option<String> {
     let (owner, name) = {
         let db = local.db.read();
         let owner = db.volumes.get(volume)?.owner.filter(|owner| *owner != local.me())?;

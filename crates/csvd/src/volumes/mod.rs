@@ -125,7 +125,7 @@ impl Volumes {
         self.collect_events();
         self.stop_all();
         let in_doubt =
-            volumes.iter().filter(|local| local.agent.may_write_late() || !local.csvfs.has_ended_in_order());
+            volumes.iter().filter(|local| local.agent.may_write_late() || !local.csvfs.has_exited_cleanly());
         let mut to_fence: Vec<String> = in_doubt.map(|local| local.name.clone()).collect();
         // It is not known whether the last writes of their unmount have failed.
         to_fence.extend(self.node.db.read().volumes_of(self.node.me()).into_iter().map(str::to_owned));

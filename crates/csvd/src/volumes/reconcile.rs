@@ -45,7 +45,7 @@ impl Reconciler {
                 return;
             }
             // A LUN that appears changes nothing in the database.
-            let _due = tokio::time::timeout(arrivals::LOOK_EVERY, changes.changed()).await;
+            let _due = tokio::time::timeout(arrivals::CHECK_EVERY, changes.changed()).await;
         }
     }
 
@@ -84,7 +84,7 @@ impl Reconciler {
             }
         }
         if let Some(mut config) = config {
-            let arrived = self.look_again(&wanted);
+            let arrived = self.find_arrived(&wanted);
             self.start_new(&wanted, &arrived, &mut config);
         }
         self.volumes.wake_all();

@@ -53,7 +53,7 @@ impl Removal {
         let Some(volume) = before else { return Ok(Vec::new()) };
         if reaching.is_empty() {
             let text = self.unreached(&volume);
-            tell_left(&self.node, &self.proposer, name, EventKind::LunNotFree, text.clone()).await;
+            report_outcome(&self.node, &self.proposer, name, EventKind::LunNotFree, text.clone()).await;
             return Ok(vec![text]);
         }
         let mut left = self.await_keys(name, after, &reaching).await;
@@ -69,8 +69,8 @@ impl Removal {
         let deadline = tokio::time::Instant::now() + FREE_LIMIT;
         let mut changes = self.node.db.changes();
         loop {
-            let said = said_of_lun(&self.node.db.read(), name, after);
-            let Some(left) = left_undone(&said) else { return Vec::new() };
+            let events = lun_events(&self.node.db.read(), name, after);
+            let Some(left) = left_undone(&events) else { return Vec::new() };
             if reaching.iter().all(|node| left.contains_key(node)) {
                 return left.into_values().collect();
             }
@@ -134,7 +134,7 @@ impl Removal {
 }
 
 /// The kind, node and text of the volume's events after that number.
-fn said_of_lun(db: &ClusterDb, name: &str, after: u64) -> Vec<(u32, NodeId, String)> {
+fn lun_events(db: &ClusterDb, name: &str, after: u64) -> Vec<(u32, NodeId, String)> {
     let of_lun = db.events.after(after).filter(|event| event.subject == name);
     of_lun.filter_map(|event| Some((event.id, event.node?, event.message.clone()))).collect()
 }
@@ -145,7 +145,7 @@ fn removal_of(db: &ClusterDb, name: &str) -> u64 {
     db.events.ring.iter().rfind(is_removal).map_or(0, |event| event.number)
 }
 
-async fn tell_left(this: &LocalNode, proposer: &Proposer, name: &str, kind: EventKind, message: String) {
+async fn report_outcome(this: &LocalNode, proposer: &Proposer, name: &str, kind: EventKind, message: String) {
     let event = new_event(kind, proposer.cluster_ms(), Some(this.me()), name, message);
     if let Err(error) = proposer.propose(Command::EventAdd { events: vec![event] }, PROPOSE_LIMIT).await {
         tracing::warn!(%error, name, "cannot report to the cluster whether the LUN is free");
@@ -153,11 +153,11 @@ async fn tell_left(this: &LocalNode, proposer: &Proposer, name: &str, kind: Even
 }
 
 /// What the nodes could not do; `None` when one of them has done everything.
-fn left_undone(said: &[(u32, NodeId, String)]) -> Option<BTreeMap<NodeId, String>> {
-    if said.iter().any(|(id, ..)| *id == EventKind::LunFree.id()) {
+fn left_undone(events: &[(u32, NodeId, String)]) -> Option<BTreeMap<NodeId, String>> {
+    if events.iter().any(|(id, ..)| *id == EventKind::LunFree.id()) {
         return None;
     }
-    let failed = said.iter().filter(|(id, ..)| *id == EventKind::LunNotFree.id());
+    let failed = events.iter().filter(|(id, ..)| *id == EventKind::LunNotFree.id());
     Some(failed.map(|(_, node, text)| (*node, text.clone())).collect())
 }
 
@@ -192,8 +192,8 @@ pub(super) fn leave(
         drop(leaving);
         // One report of success is enough.
         let removal = removal_of(&this.db.read(), &name);
-        if left_undone(&said_of_lun(&this.db.read(), &name, removal)).is_some() {
-            this.runtime.block_on(tell_left(&this, &proposer, &name, kind, text));
+        if left_undone(&lun_events(&this.db.read(), &name, removal)).is_some() {
+            this.runtime.block_on(report_outcome(&this, &proposer, &name, kind, text));
         }
     };
     if let Err(error) = std::thread::Builder::new().name("free-lun".into()).spawn(thread) {
@@ -271,12 +271,12 @@ mod tests {
 
     #[test]
     fn one_node_that_has_done_it_is_enough() {
-        let said = |kind: EventKind, node| (kind.id(), NodeId(node), format!("n{node}"));
-        let failed = said(EventKind::LunNotFree, 1);
+        let events = |kind: EventKind, node| (kind.id(), NodeId(node), format!("n{node}"));
+        let failed = events(EventKind::LunNotFree, 1);
         assert_eq!(left_undone(&[]), Some(BTreeMap::new()));
         let mut all = vec![failed];
         assert_eq!(left_undone(&all), Some(BTreeMap::from([(NodeId(1), "n1".into())])));
-        all.push(said(EventKind::LunFree, 2));
+        all.push(events(EventKind::LunFree, 2));
         assert_eq!(left_undone(&all), None);
     }
 }

@@ -8,8 +8,8 @@ use csv_types::admin::{Answer, Request};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const LOOK_MIN: Duration = Duration::from_secs(1);
-const LOOK_MAX: Duration = Duration::from_secs(10);
+const CHECK_MIN: Duration = Duration::from_secs(1);
+const CHECK_MAX: Duration = Duration::from_secs(10);
 /// csvfs ends a piece after a second, but the device may take longer.
 const PIECE_LIMIT: Duration = Duration::from_secs(60);
 /// The pause after a piece, as a multiple of its duration.
@@ -23,7 +23,7 @@ pub(crate) fn watch(node: &LocalNode, proposer: Proposer, volumes: Arc<Volumes>)
         let due: Vec<_> =
             volumes.all().into_iter().filter(|local| trimmer.is_due(local, period_ms)).collect();
         due.iter().for_each(|local| trimmer.trim(local));
-        Duration::from_millis(period_ms / 10).clamp(LOOK_MIN, LOOK_MAX)
+        Duration::from_millis(period_ms / 10).clamp(CHECK_MIN, CHECK_MAX)
     });
 }
 
@@ -67,8 +67,8 @@ impl Trimmer {
 
     fn trim(&self, local: &LocalVolume) {
         let name = &local.name;
-        let told = self.trim_pieces(local);
-        match told {
+        let trimmed = self.trim_pieces(local);
+        match trimmed {
             Ok(0) => {}
             Ok(bytes) => {
                 let text = format!("discarded {} MiB of free space on the LUN", bytes >> 20);
@@ -81,18 +81,18 @@ impl Trimmer {
     }
 
     fn trim_pieces(&self, local: &LocalVolume) -> Result<u64> {
-        let (mut told, mut from) = (0, Some(0));
+        let (mut trimmed, mut from) = (0, Some(0));
         while let Some(at) = from {
             let began = Instant::now();
             let request = Request::Trim { volume: local.name.clone(), from: at };
             let answer = local.csvfs.ask(&request, PIECE_LIMIT)?;
             let Answer::Trimmed { bytes, next, .. } = answer else { bail!("unexpected reply from csvfs") };
-            (told, from) = (told + bytes, next);
+            (trimmed, from) = (trimmed + bytes, next);
             std::thread::sleep(began.elapsed() * PAUSE_FACTOR);
             if self.node.is_stopping() {
                 break;
             }
         }
-        Ok(told)
+        Ok(trimmed)
     }
 }

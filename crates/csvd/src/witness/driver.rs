@@ -51,7 +51,7 @@ pub(crate) enum Message {
         why: String,
     },
     /// The database has changed, and may name another witness.
-    Look,
+    DbChanged,
     /// Releases the LUN, and ends the thread.
     Stop(oneshot::Sender<()>),
 }
@@ -110,8 +110,8 @@ impl DiskWitness {
         }
     }
 
-    pub(crate) fn look(&self) {
-        let _ended = self.messages.send(Message::Look);
+    pub(crate) fn db_changed(&self) {
+        let _ended = self.messages.send(Message::DbChanged);
     }
 }
 
@@ -152,7 +152,7 @@ impl Seat {
     pub(super) fn feed(&mut self, input: Input) {
         let mut effects: Vec<Effect> = Vec::new();
         self.arbiter.step(boot_ms(), input, &mut effects);
-        self.carry_out(effects);
+        self.execute(effects);
     }
 
     fn take(&mut self, message: Message) {
@@ -176,7 +176,7 @@ impl Seat {
             {
                 self.failed(&format!("the witness's voter has stopped: {why}"));
             }
-            Message::VoterEnded { .. } | Message::Look | Message::Stop(_) => {}
+            Message::VoterEnded { .. } | Message::DbChanged | Message::Stop(_) => {}
         }
     }
 
@@ -298,11 +298,11 @@ impl Driver {
 
     fn run(&self, inbox: &Receiver<Message>) {
         let mut seat: Option<Seat> = None;
-        let mut look_at = Instant::now();
+        let mut find_at = Instant::now();
         let mut tick_at = Instant::now();
         loop {
             if Instant::now() >= tick_at {
-                self.choose(&mut seat, &mut look_at);
+                self.choose(&mut seat, &mut find_at);
                 if let Some(seat) = &mut seat {
                     seat.tick();
                 }
@@ -317,7 +317,7 @@ impl Driver {
                     let _gone = done.send(());
                     return;
                 }
-                Ok(Message::Look) => tick_at = tick_at.min(Instant::now() + TICK_MAX),
+                Ok(Message::DbChanged) => tick_at = tick_at.min(Instant::now() + TICK_MAX),
                 Ok(message) => {
                     if let Some(seat) = &mut seat {
                         seat.take(message);
@@ -347,7 +347,7 @@ impl Driver {
     }
 
     /// Follows the database to another witness, or to none.
-    fn choose(&self, seat: &mut Option<Seat>, look_at: &mut Instant) {
+    fn choose(&self, seat: &mut Option<Seat>, find_at: &mut Instant) {
         let (config, timing) = {
             let db = self.node.db.read();
             (db.quorum.witness.clone(), Timers::of(&db).witness)
@@ -365,10 +365,10 @@ impl Driver {
             return;
         }
         self.leave(seat);
-        if Instant::now() < *look_at {
+        if Instant::now() < *find_at {
             return;
         }
-        *look_at = Instant::now() + FIND_EVERY;
+        *find_at = Instant::now() + FIND_EVERY;
         match find(&self.node.config, &name, lun_id, Path::new(&device)) {
             Ok((device, header)) if header.cluster_id == self.node.identity.cluster_id => {
                 let failed = self.shared.failed.clone();

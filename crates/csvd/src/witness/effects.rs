@@ -56,7 +56,7 @@ impl Drop for Counted {
 }
 
 impl Seat {
-    pub(super) fn carry_out(&mut self, effects: Vec<Effect>) {
+    pub(super) fn execute(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::ReadSlot { op } | Effect::ReadKeys { op } => {

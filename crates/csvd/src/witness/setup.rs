@@ -23,7 +23,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 const LIMIT: Duration = Duration::from_secs(30);
-const LOOK_LIMIT: Duration = Duration::from_secs(10);
+const QUERY_LIMIT: Duration = Duration::from_secs(10);
 
 pub(crate) struct WitnessSetup {
     pub(crate) node: LocalNode,
@@ -102,7 +102,7 @@ impl WitnessSetup {
                 warnings.push(format!("{called} is not up and was not queried"));
                 continue;
             }
-            match self.peers.admin(node, json.clone().into(), LOOK_LIMIT).await {
+            match self.peers.admin(node, json.clone().into(), QUERY_LIMIT).await {
                 Ok(answer) => match serde_json::from_slice::<Option<String>>(&answer) {
                     Ok(None) => {}
                     Ok(Some(why)) => warnings.push(format!("{called}: {why}")),

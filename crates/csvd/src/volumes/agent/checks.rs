@@ -77,7 +77,7 @@ impl Worker {
         self.agent.state.lock().wrong_disk = Some(what);
         if let Some(sign) = stands_at {
             // So that the copy is also recognized when the volume has no owner.
-            self.note_come(LifeSign { beat: sign.beat + 1, ..sign });
+            self.record_sign(LifeSign { beat: sign.beat + 1, ..sign });
         }
         true
     }

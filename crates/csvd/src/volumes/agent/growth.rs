@@ -20,7 +20,7 @@ const PROPOSE_LIMIT: Duration = Duration::from_secs(10);
 const AGAIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
-pub(super) struct Looks(Mutex<Last>);
+pub(super) struct Rescans(Mutex<Last>);
 
 #[derive(Debug, Default)]
 struct Last {
@@ -31,8 +31,8 @@ struct Last {
     under_way: bool,
 }
 
-impl Looks {
-    /// Whether to rescan for this request now. [`Looks::end`] must follow.
+impl Rescans {
+    /// Whether to rescan for this request now. [`Rescans::end`] must follow.
     fn begin(&self, question: &str, now: Instant) -> bool {
         let last = &mut *self.0.lock();
         let is_late = last.begun.is_none_or(|begun| now.duration_since(begun) >= AGAIN);
@@ -53,27 +53,27 @@ impl Looks {
 }
 
 /// Rescans in a thread if there is a new request, because a failed path may take long.
-pub(super) fn look(node: &LocalNode, proposer: &Proposer, agent: &Arc<Agent>) {
+pub(super) fn rescan_if_asked(node: &LocalNode, proposer: &Proposer, agent: &Arc<Agent>) {
     let question = node.db.read().properties.get(&rescan_key(&agent.name)).cloned();
-    let Some(question) = question.filter(|question| agent.looks.begin(question, node.clock.now())) else {
+    let Some(question) = question.filter(|question| agent.rescans.begin(question, node.clock.now())) else {
         return;
     };
     let (node, proposer, agent_there) = (node.clone(), proposer.clone(), agent.clone());
     let answer = move || {
         let agent = agent_there;
         let answered = match size(&agent) {
-            Ok(size) => tell(&node, &proposer, &agent.name, &question, &size).then_some(question),
+            Ok(size) => record_size(&node, &proposer, &agent.name, &question, &size).then_some(question),
             Err(error) => {
                 let text = format!("cannot read the size of the LUN; will retry: {error:#}");
                 node.event(&agent.name, "lun-size", text);
                 None
             }
         };
-        agent.looks.end(answered);
+        agent.rescans.end(answered);
     };
     if let Err(error) = std::thread::Builder::new().name("lun-size".into()).spawn(answer) {
         tracing::error!(%error, "cannot check the size of the LUN");
-        agent.looks.end(None);
+        agent.rescans.end(None);
     }
 }
 
@@ -84,7 +84,7 @@ fn size(agent: &Agent) -> Result<String> {
 }
 
 /// Returns false if it must be repeated. A node that returns later only has to rescan.
-fn tell(node: &LocalNode, proposer: &Proposer, volume: &str, question: &str, size: &str) -> bool {
+fn record_size(node: &LocalNode, proposer: &Proposer, volume: &str, question: &str, size: &str) -> bool {
     let command = {
         let db = node.db.read();
         let question_key = rescan_key(volume);
@@ -96,15 +96,15 @@ fn tell(node: &LocalNode, proposer: &Proposer, volume: &str, question: &str, siz
             Command::Property { key: seen_key(volume, node.me()), value: Some(format!("{question} {size}")) };
         db.unless_changed(&[&grow_key(volume), &question_key], answer)
     };
-    let told = proposer.propose_blocking(command, PROPOSE_LIMIT);
-    if let Err(error) = &told {
+    let outcome = proposer.propose_blocking(command, PROPOSE_LIMIT);
+    if let Err(error) = &outcome {
         tracing::warn!(%error, volume, "will report the LUN size to the cluster again");
     }
-    told.is_ok()
+    outcome.is_ok()
 }
 
 /// The command that records the outcome of the growth, once the owner's csvfs reports it.
-pub(super) fn told(db: &ClusterDb, volume: &str, status: &RoleStatus) -> Option<Command> {
+pub(super) fn outcome(db: &ClusterDb, volume: &str, status: &RoleStatus) -> Option<Command> {
     let growth = db.growth(volume)?;
     let (Growth::Wanted { after, .. }, RoleKind::Owner { epoch }) = (growth, status.role) else {
         return None;
@@ -152,14 +152,14 @@ mod tests {
 
     #[test]
     fn a_question_is_looked_into_until_it_is_answered() {
-        let (looks, start) = (Looks::default(), Instant::now());
-        assert!(looks.begin("1", start));
-        assert!(!looks.begin("1", start + AGAIN), "it still looks");
-        looks.end(None);
-        assert!(!looks.begin("1", start), "no path is back");
-        assert!(looks.begin("1", start + AGAIN));
-        looks.end(Some("1".into()));
-        assert!(!looks.begin("1", start + 3 * AGAIN));
-        assert!(looks.begin("2", start + 3 * AGAIN));
+        let (rescans, start) = (Rescans::default(), Instant::now());
+        assert!(rescans.begin("1", start));
+        assert!(!rescans.begin("1", start + AGAIN), "it still looks");
+        rescans.end(None);
+        assert!(!rescans.begin("1", start), "no path is back");
+        assert!(rescans.begin("1", start + AGAIN));
+        rescans.end(Some("1".into()));
+        assert!(!rescans.begin("1", start + 3 * AGAIN));
+        assert!(rescans.begin("2", start + 3 * AGAIN));
     }
 }

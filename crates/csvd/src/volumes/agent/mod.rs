@@ -58,7 +58,7 @@ pub(crate) struct Agent {
     /// `None` if this node has no path.
     lun: Option<Box<dyn Lun>>,
     clock: Arc<dyn Clock>,
-    looks: growth::Looks,
+    rescans: growth::Rescans,
     state: Mutex<State>,
     woken: Condvar,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -69,7 +69,7 @@ struct State {
     poked: bool,
     ended: bool,
     /// When the last round began.
-    looked: Option<Instant>,
+    round_at: Option<Instant>,
     /// csvfs may do direct I/O, or coordinate.
     does_io: bool,
     is_settled: bool,
@@ -93,8 +93,8 @@ impl Agent {
         lun: Option<Box<dyn Lun>>,
         clock: Arc<dyn Clock>,
     ) -> Agent {
-        let (looks, state, woken, thread) = Default::default();
-        Agent { name: name.to_owned(), csvfs, lun, clock, looks, state, woken, thread }
+        let (rescans, state, woken, thread) = Default::default();
+        Agent { name: name.to_owned(), csvfs, lun, clock, rescans, state, woken, thread }
     }
 
     pub(crate) fn start(self: &Arc<Self>, links: AgentLinks) -> Result<()> {
@@ -167,9 +167,9 @@ impl Agent {
     }
 
     /// How long the present step has taken, if that is too long.
-    pub(crate) fn stands_still(&self) -> Option<Duration> {
+    pub(crate) fn stalled_for(&self) -> Option<Duration> {
         let state = self.state.lock();
-        let silence = self.clock.since(state.looked.filter(|_| !state.ended)?);
+        let silence = self.clock.since(state.round_at.filter(|_| !state.ended)?);
         (silence > STEP_LIMIT).then_some(silence)
     }
 
@@ -256,12 +256,12 @@ struct Worker {
     last: Option<(u64, u32)>,
     /// The disk heartbeat at the registration, until it is seen to advance.
     stood_at: Option<LifeSign>,
-    told_nodes: Option<(RoleKind, RoleOrder)>,
+    sent_nodes: Option<(RoleKind, RoleOrder)>,
     /// Since when the owner's csvfs has been missing.
     closing: Option<Instant>,
     registrations: Registrations,
     /// The nodes with a hung csvfs that the coordinator here was told of, and in which epoch.
-    told_hung: (Epoch, Vec<NodeId>),
+    sent_hung: (Epoch, Vec<NodeId>),
     /// The csvfs process that has responded.
     answered: Option<i32>,
     notes: Notes,
@@ -284,10 +284,10 @@ impl Worker {
             executor: Executor::default(),
             last: last_key::read(&last_key::path(&node, &agent.name), cluster, node.me()),
             stood_at: None,
-            told_nodes: None,
+            sent_nodes: None,
             closing: None,
             registrations: Registrations::default(),
-            told_hung: (Epoch(0), Vec::new()),
+            sent_hung: (Epoch(0), Vec::new()),
             answered: None,
             notes: Notes::default(),
             verified: node.clock.now(),

@@ -9,18 +9,18 @@ use csv_types::{LifeSign, Reason};
 
 impl Worker {
     /// Runs when csvfs has the role that it should.
-    pub(super) fn tell_news(&mut self, status: Option<&RoleStatus>) {
-        self.tell_nodes(status);
+    pub(super) fn notify_all(&mut self, status: Option<&RoleStatus>) {
+        self.notify_nodes(status);
         if let Err(error) = self.act(&Step::Wait, status) {
             tracing::debug!(%error, "csvfs is told again which nodes are down");
         }
-        self.tell_hung(status);
-        self.tell_registered(status);
+        self.notify_hung(status);
+        self.notify_registered(status);
         self.watch_disk(status);
-        self.tell_wrong_disk(status);
-        self.tell_control(status);
+        self.notify_wrong_disk(status);
+        self.notify_control(status);
         self.note_sign(status);
-        let grown = status.and_then(|status| growth::told(&self.node.db.read(), &self.name, status));
+        let grown = status.and_then(|status| growth::outcome(&self.node.db.read(), &self.name, status));
         if let Some(command) = grown
             && let Err(error) = self.propose(command)
         {
@@ -29,7 +29,7 @@ impl Worker {
     }
 
     /// Records what csvfs knows of its file system. True when `step` is a handover that must not happen.
-    pub(super) fn tell_health(&self, step: &Step, status: Option<&RoleStatus>) -> bool {
+    pub(super) fn report_health(&self, step: &Step, status: Option<&RoleStatus>) -> bool {
         // Nothing may delay the steps that stop I/O or fence.
         let may_wait = matches!(step, Step::Wait | Step::HandOver { .. } | Step::Close { .. });
         let Some(status) = status.filter(|_| may_wait) else { return false };
@@ -49,7 +49,7 @@ impl Worker {
     }
 
     /// Passes changes of the nodes and addresses to a csvfs that has a role.
-    fn tell_nodes(&mut self, status: Option<&RoleStatus>) {
+    fn notify_nodes(&mut self, status: Option<&RoleStatus>) {
         let role = match status.map(|status| status.role) {
             Some(role @ (RoleKind::Owner { .. } | RoleKind::Follower { .. })) => role,
             Some(RoleKind::Nobody) | None => return,
@@ -58,8 +58,8 @@ impl Worker {
             let db = self.node.db.read();
             (role, RoleOrder::Nodes { nodes: self.routes.node_configs(&db), feature_level: db.feature_level })
         };
-        if self.told_nodes.as_ref() != Some(&now) && self.agent.csvfs.command(now.1.clone()).is_ok() {
-            self.told_nodes = Some(now);
+        if self.sent_nodes.as_ref() != Some(&now) && self.agent.csvfs.command(now.1.clone()).is_ok() {
+            self.sent_nodes = Some(now);
         }
         let listen = self.node.own_addresses(&self.node.db.read());
         if let Some(listens) = status.map(|status| &status.listens)
@@ -71,18 +71,18 @@ impl Worker {
     }
 
     /// The coordinator need not wait for a csvfs that its csvd reports as hung.
-    fn tell_hung(&mut self, status: Option<&RoleStatus>) {
+    fn notify_hung(&mut self, status: Option<&RoleStatus>) {
         let Some(RoleKind::Owner { epoch }) = status.map(|status| status.role) else { return };
         let now = (epoch, self.reports.hung_nodes(&self.name));
-        if self.told_hung != now
+        if self.sent_hung != now
             && self.agent.csvfs.command(RoleOrder::Hung { epoch, nodes: now.1.clone() }).is_ok()
         {
-            self.told_hung = now;
+            self.sent_hung = now;
         }
     }
 
     /// Tells csvfs when it can use the LUN again.
-    fn tell_registered(&self, status: Option<&RoleStatus>) {
+    fn notify_registered(&self, status: Option<&RoleStatus>) {
         let Some(RoleStatus { role: RoleKind::Follower { epoch, owner }, unregistered: true, .. }) = status
         else {
             return;
@@ -95,7 +95,7 @@ impl Worker {
     }
 
     /// A csvfs that an earlier csvd started may use the disk.
-    fn tell_wrong_disk(&self, status: Option<&RoleStatus>) {
+    fn notify_wrong_disk(&self, status: Option<&RoleStatus>) {
         let Some(RoleStatus { role: RoleKind::Follower { epoch, owner }, mode, .. }) = status else { return };
         if mode.reason == Reason::None
             && self.agent.wrong_disk().is_some()
@@ -106,7 +106,7 @@ impl Worker {
     }
 
     /// Passes on the administrator's choice of transport for the control protocol.
-    fn tell_control(&self, status: Option<&RoleStatus>) {
+    fn notify_control(&self, status: Option<&RoleStatus>) {
         let Some(has) = status.map(|status| status.control) else { return };
         let by = VolumeSettings::of(&self.node.db.read(), &self.name).control;
         if by != has
@@ -117,7 +117,7 @@ impl Worker {
     }
 
     /// Applications wait for the next owner of a volume, unless the administrator has taken it offline.
-    pub(super) fn tell_offline(&self, status: Option<&RoleStatus>) {
+    pub(super) fn notify_offline(&self, status: Option<&RoleStatus>) {
         let Some(has) = status.map(|status| status.offline) else { return };
         let on = {
             let db = self.node.db.read();
@@ -135,11 +135,11 @@ impl Worker {
     fn note_sign(&mut self, status: Option<&RoleStatus>) {
         let Some(sign) = status.and_then(|status| status.life_sign) else { return };
         if let Some(sign) = self.notes.due(sign, self.node.clock.now()) {
-            self.note_come(sign);
+            self.record_sign(sign);
         }
     }
 
-    pub(super) fn note_come(&self, sign: LifeSign) {
+    pub(super) fn record_sign(&self, sign: LifeSign) {
         let command = copies::sign_note(&self.node.db.read(), &self.name, sign);
         // The next note makes up for a lost one.
         if let Some(command) = command

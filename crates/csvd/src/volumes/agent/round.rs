@@ -8,14 +8,14 @@ use csv_types::admin::{RoleKind, RoleStatus};
 use std::time::Duration;
 
 /// csvfs announces its changes. Polling covers a lost announcement, and shows that it is alive.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// While csvfs does not respond, or this csvd has just started.
-const LOOK_SOON: Duration = Duration::from_millis(250);
+const CHECK_SOON: Duration = Duration::from_millis(250);
 /// A shorter loss of the coordinator may be a change of transport.
 const LINK_BROKEN_MS: u64 = 500;
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// Consecutive failures that cause an event.
-const FAILURES_TOLD: u32 = 3;
+const FAILURES_REPORTED: u32 = 3;
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 /// A read that proves this node's path delays the agent's next step by at most this.
 const PROOF_LIMIT: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ impl Worker {
     /// Returns how long to wait for a change before the next round.
     pub(super) fn round(&mut self) -> Duration {
         if self.node.quorum.is_starting() {
-            return LOOK_SOON;
+            return CHECK_SOON;
         }
         self.seen_online_epoch =
             self.node.db.read().volumes.get(&self.name).map(|volume| volume.online_epoch());
@@ -32,25 +32,25 @@ impl Worker {
         let status = status.as_ref();
         {
             let mut state = self.agent.state.lock();
-            state.looked = Some(self.node.clock.now());
+            state.round_at = Some(self.node.clock.now());
             state.does_io = status.map_or_else(|| !self.agent.csvfs.is_absent(), |status| !status.suspended);
         }
         self.note(status);
         self.verify(status);
-        growth::look(&self.node, &self.proposer, &self.agent);
-        self.tell_offline(status);
+        growth::rescan_if_asked(&self.node, &self.proposer, &self.agent);
+        self.notify_offline(status);
         self.registrations.tick(self.node.clock.now());
         let step = self.decide(status);
-        if self.tell_health(&step, status) {
+        if self.report_health(&step, status) {
             return RETRY_MIN;
         }
         self.cannot_take.take_if(|_| !matches!(step, Step::Take { .. }));
         if step == Step::Wait {
-            self.tell_news(status);
+            self.notify_all(status);
             return match status.map(|status| status.role) {
                 Some(RoleKind::Owner { .. }) => VERIFY_EVERY,
-                Some(RoleKind::Nobody | RoleKind::Follower { .. }) => LOOK_EVERY,
-                None => LOOK_SOON,
+                Some(RoleKind::Nobody | RoleKind::Follower { .. }) => CHECK_EVERY,
+                None => CHECK_SOON,
             };
         }
         let Err(error) = self.act(&step, status) else {
@@ -68,7 +68,7 @@ impl Worker {
         let text = format!("{error:#}");
         self.failed += 1;
         // A step that was overtaken succeeds the next time, or is no longer wanted.
-        if self.failed < FAILURES_TOLD {
+        if self.failed < FAILURES_REPORTED {
             return;
         }
         if matches!(step, Step::Take { .. }) {
@@ -85,11 +85,11 @@ impl Worker {
         if status.is_none() && self.is_closing() {
             return;
         }
-        let (wrong_disk, is_given_up) = (self.agent.wrong_disk(), self.agent.note_stall(status));
+        let (wrong_disk, is_stall_a_failure) = (self.agent.wrong_disk(), self.agent.note_stall(status));
         let path = match (&self.agent.lun, status.map(|status| &status.mode.reason)) {
             (None, _) | (_, Some(Reason::NoDiskConnectivity)) => PathState::None,
             _ if wrong_disk.is_some() => PathState::None,
-            (_, Some(_)) if is_given_up || self.agent.path_failed(status) => PathState::Failed,
+            (_, Some(_)) if is_stall_a_failure || self.agent.path_failed(status) => PathState::Failed,
             (Some(_), _) => PathState::Good,
         };
         if status.is_some() {

@@ -35,7 +35,7 @@ impl Worker {
             bail!("a repair that no longer has the volume to itself is still running on this node");
         }
         if registers || matches!(step, Step::Admit { .. }) {
-            if let Some(owner) = copies::untold(&self.node, &self.reports, &self.name) {
+            if let Some(owner) = copies::unreported_owner(&self.node, &self.reports, &self.name) {
                 bail!("{owner} has not reported the volume's state yet");
             }
             if self.refuse_wrong_disk() {
@@ -129,7 +129,7 @@ impl Worker {
             Effect::SeeClosed { epoch } => self.see_closed(epoch)?,
             Effect::Propose(command) => self.propose(*command)?,
             Effect::Confirm => self.confirm()?,
-            Effect::Order(order) => return Ok(self.carry_out(order)),
+            Effect::Order(order) => return Ok(self.command_csvfs(order)),
             Effect::NoteKey { key } => {
                 self.last = Some(key);
                 let cluster = self.node.db.read().id;
@@ -188,7 +188,7 @@ impl Worker {
     }
 
     /// Sends a command to csvfs.
-    fn carry_out(&self, order: Order) -> Outcome {
+    fn command_csvfs(&self, order: Order) -> Outcome {
         let takes = matches!(order, Order::Take { .. });
         let done = match order {
             Order::Suspend { reason } => self.agent.csvfs.command(RoleOrder::Suspend { reason }),
