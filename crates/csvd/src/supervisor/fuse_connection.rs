@@ -7,11 +7,11 @@
 use super::mount_point;
 use super::process::Process;
 use csv_types::mount_point::MountPoint;
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// So many csvfs in a row may end early before their connection is closed.
@@ -46,13 +46,9 @@ impl Connection {
         Connection { mount_point, restart_file, state: Mutex::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// For the csvfs that is about to be started.
     pub(crate) fn give(&self) -> Given {
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         let survives = self.may_survive(state);
         if !survives {
             self.end_locked(state);
@@ -64,7 +60,7 @@ impl Connection {
 
     /// For a csvfs that is to continue with the connection later. `None` when nobody could.
     pub(crate) fn share(&self) -> Option<OwnedFd> {
-        let state = self.state();
+        let state = self.state.lock();
         state.device.as_ref().filter(|_| self.may_survive(&state))?.try_clone().ok()
     }
 
@@ -76,7 +72,7 @@ impl Connection {
     /// A csvfs runs that has another connection: an earlier csvd has started it, or it could not continue with the one
     /// that it was given. One of a former release keeps no book, and so nobody could continue with its connection.
     pub(crate) fn follow(&self, process: &Process) {
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         if self.restart_file.exists() && !state.device.as_ref().is_some_and(is_alive) {
             state.device = process.copy_device("/dev/fuse");
         }
@@ -84,7 +80,7 @@ impl Connection {
 
     /// csvfs has ended by itself after this time. True when files that applications have open are lost with it.
     pub(crate) fn left(&self, lived: Duration) -> bool {
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         state.early_exits = if lived < EARLY_EXIT { state.early_exits + 1 } else { 0 };
         if state.early_exits < EARLY_EXITS_MAX && self.restart_file.exists() {
             return false;
@@ -96,12 +92,12 @@ impl Connection {
 
     /// Whoever has files open there is told ENOTCONN.
     pub(crate) fn end(&self) {
-        self.end_locked(&mut self.state());
+        self.end_locked(&mut self.state.lock());
     }
 
     /// From now on the connection ends with csvfs, which ends it gracefully.
     pub(crate) fn leave(&self) {
-        self.state().device = None;
+        self.state.lock().device = None;
     }
 
     fn end_locked(&self, state: &mut State) {

@@ -16,6 +16,7 @@ use csv_api_client::client::{self, Client, ClientError};
 use csv_types::admin::{Answer, Request, RoleStatus};
 use csv_types::mount_point::MountPoint;
 use fuse_connection::{Connection, Given};
+use parking_lot::{Condvar, Mutex};
 use pending_writes::PendingWrites;
 use process::{Process, Woken, is_csvfs};
 use rustix::event::{EventfdFlags, eventfd};
@@ -25,14 +26,12 @@ use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use successor::Successor;
 use unresponsive::{CHECK_EVERY, HUNG_LIMIT, MustStop, SILENT_LIMIT, Silence};
 
 /// Wait before a csvfs that ended early is started again; doubles from there.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// Longest wait before a restart.
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// A csvfs that ran this long is started again immediately: applications wait for it.
 const HEALTHY_AFTER: Duration = Duration::from_secs(2);
@@ -42,17 +41,16 @@ const HELD_LIMIT: Duration = Duration::from_secs(30);
 const STOP_LIMIT: Duration = Duration::from_secs(20);
 /// Time for a csvfs found by its pid file to open its socket.
 const ADOPT_LIMIT: Duration = Duration::from_secs(10);
-/// csvfs says when it has events. What it could not say is found after this time.
+/// csvfs announces its events. Polling covers a lost announcement.
 const EVENTS_EVERY: Duration = Duration::from_secs(5);
-/// One that has answered within this time need not be asked whether it lives.
+/// A csvfs that has responded within this time is not polled.
 const LIVES_FOR: Duration = Duration::from_secs(3);
-/// For an answer to what csvfs knows immediately.
 const QUERY_LIMIT: Duration = Duration::from_secs(2);
 
 /// What the supervisor has to do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// Keep csvfs running.
+    #[default]
     Run,
     /// Do not start it again (power cut).
     StayDead,
@@ -68,7 +66,7 @@ impl Order {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Status {
     order: Order,
     pid: Option<i32>,
@@ -79,9 +77,6 @@ struct Status {
     ended: bool,
 }
 
-/// A connection to csvfs, and to which process.
-type Kept = Option<(i32, Client)>;
-
 /// How far csvfs's events have been fetched.
 #[derive(Debug, Default)]
 struct Cursor {
@@ -90,7 +85,6 @@ struct Cursor {
     fetched: Option<Instant>,
 }
 
-/// Where a volume's things are.
 #[derive(Debug)]
 pub(crate) struct VolumePaths {
     pub(crate) program: PathBuf,
@@ -99,7 +93,6 @@ pub(crate) struct VolumePaths {
     pub(crate) mount_point: MountPoint,
 }
 
-#[derive(Debug)]
 pub(crate) struct Supervisor {
     pub(crate) name: String,
     paths: VolumePaths,
@@ -107,29 +100,18 @@ pub(crate) struct Supervisor {
     status: Mutex<Status>,
     changed: Condvar,
     cursor: Mutex<Cursor>,
-    kept: Mutex<Kept>,
+    /// A connection to csvfs, with its process.
+    kept: Mutex<Option<(i32, Client)>>,
     /// Which process of csvfs has answered last, and when.
     answered: Mutex<Option<(i32, Instant)>>,
     /// csvfs has events that were not fetched.
     has_events: AtomicBool,
-    listener: Mutex<Option<Listener>>,
+    /// Called when the process starts or exits.
+    listener: Mutex<Option<Box<dyn Fn() + Send>>>,
     must_stop: MustStop,
     connection: Connection,
     /// It is ready to take the place of the csvfs that runs.
     successor: Mutex<Option<Successor>>,
-}
-
-/// Told when the process comes or goes.
-pub(crate) struct Listener(Box<dyn Fn() + Send>);
-
-impl std::fmt::Debug for Listener {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Listener")
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Supervisor {
@@ -141,13 +123,7 @@ impl Supervisor {
             paths,
             connection,
             wake: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
-            status: Mutex::new(Status {
-                order: Order::Run,
-                pid: None,
-                is_known: false,
-                permit: false,
-                ended: false,
-            }),
+            status: Mutex::default(),
             changed: Condvar::new(),
             cursor: Mutex::default(),
             kept: Mutex::default(),
@@ -169,7 +145,7 @@ impl Supervisor {
 
     /// Gives an order; the supervisor acts on it immediately.
     pub(crate) fn order(&self, order: Order) {
-        lock(&self.status).order = order;
+        self.status.lock().order = order;
         self.changed.notify_all();
         // Fails only when the counter is full, and then it is readable anyway.
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
@@ -177,30 +153,25 @@ impl Supervisor {
 
     /// Waits until the supervisor has ended csvfs after `Order::Stop` or `Order::Remove`.
     pub(crate) fn wait_ended(&self) {
-        let mut status = lock(&self.status);
-        while !status.ended {
-            status = self.changed.wait(status).unwrap_or_else(PoisonError::into_inner);
-        }
+        self.changed.wait_while(&mut self.status.lock(), |status| !status.ended);
     }
 
-    /// Has csvfs ended with no I/O under way? It removes its socket last of all; one that was killed, or whose path has failed, leaves it.
+    /// Whether csvfs has exited with no I/O in flight. It removes its socket last of all; one that was killed, or whose path has failed, leaves it.
     pub(crate) fn has_exited_cleanly(&self) -> bool {
         !self.socket().exists()
     }
 
-    /// Process number of csvfs, if it runs.
     pub(crate) fn pid(&self) -> Option<i32> {
-        lock(&self.status).pid
+        self.status.lock().pid
     }
 
-    /// Who is told when the process comes or goes.
     pub(crate) fn on_change(&self, listener: Box<dyn Fn() + Send>) {
-        *lock(&self.listener) = Some(Listener(listener));
+        *self.listener.lock() = Some(listener);
     }
 
     fn set_pid(&self, pid: Option<i32>) {
         {
-            let mut status = lock(&self.status);
+            let mut status = self.status.lock();
             status.pid = pid;
             status.permit = false;
             status.is_known |= pid.is_some();
@@ -214,9 +185,9 @@ impl Supervisor {
         client::call(&self.socket(), request, limit)
     }
 
-    /// Asks what is asked several times a second, so over one connection. Whoever finds it busy makes his own.
+    /// For frequent requests, which share one connection unless it is busy.
     pub(crate) fn query(&self, request: &Request) -> Result<Answer, ClientError> {
-        let Ok(mut kept) = self.kept.try_lock() else { return self.ask(request, QUERY_LIMIT) };
+        let Some(mut kept) = self.kept.try_lock() else { return self.ask(request, QUERY_LIMIT) };
         let pid = self.pid();
         let mut client = match kept.take().filter(|(of, _)| Some(*of) == pid) {
             Some((_, client)) => client,
@@ -225,7 +196,7 @@ impl Supervisor {
         let answer = client.call(request);
         if matches!(answer, Ok(_) | Err(ClientError::Refused(_))) {
             *kept = pid.map(|pid| (pid, client));
-            *lock(&self.answered) = pid.map(|pid| (pid, Instant::now()));
+            *self.answered.lock() = pid.map(|pid| (pid, Instant::now()));
         }
         answer
     }
@@ -239,7 +210,6 @@ impl Supervisor {
         Some(status)
     }
 
-    /// csvfs says that it has events, so the next collection fetches them.
     pub(crate) fn note_new_events(&self) {
         self.has_events.store(true, Ordering::Release);
     }
@@ -247,7 +217,7 @@ impl Supervisor {
     /// Fetches csvfs's new events into the log, if there can be any.
     pub(crate) fn collect_if_due(&self, log: &Events) {
         let is_due = {
-            let cursor = lock(&self.cursor);
+            let cursor = self.cursor.lock();
             cursor.pid != self.pid() || cursor.fetched.is_none_or(|at| at.elapsed() >= EVENTS_EVERY)
         };
         if is_due || self.has_events.load(Ordering::Acquire) {
@@ -257,7 +227,7 @@ impl Supervisor {
 
     /// Fetches csvfs's new events into the log.
     pub(crate) fn collect_events(&self, log: &Events) {
-        let mut cursor = lock(&self.cursor);
+        let mut cursor = self.cursor.lock();
         let pid = self.pid();
         if pid.is_none() {
             return;
@@ -300,7 +270,7 @@ impl Supervisor {
                 Err(e) => format!("could not be started: {e:#}"),
             };
             backoff = if started.elapsed() >= HEALTHY_AFTER { Duration::ZERO } else { backoff };
-            let next = match lock(&self.status).order {
+            let next = match self.status.lock().order {
                 Order::Run => {
                     // A renewal says nothing about a request that kills csvfs, however soon it follows the last one.
                     let lived = if self.has_successor() { Duration::MAX } else { started.elapsed() };
@@ -311,7 +281,7 @@ impl Supervisor {
                         );
                         log.add(&self.name, "files-lost", text);
                     }
-                    match &*lock(&self.successor) {
+                    match &*self.successor.lock() {
                         Some(_) => "its replacement is ready".to_owned(),
                         None if backoff.is_zero() => "starting its replacement".to_owned(),
                         None => format!("next start in {} ms", backoff.as_millis()),
@@ -333,61 +303,53 @@ impl Supervisor {
         self.dismiss_successor();
         self.connection.end();
         let _ = fs::remove_file(self.pid_file());
-        if lock(&self.status).order == Order::Remove {
+        if self.status.lock().order == Order::Remove {
             mount_point::remove(&self.paths.mount_point.path());
         }
-        lock(&self.status).ended = true;
+        self.status.lock().ended = true;
         self.changed.notify_all();
     }
 
     /// The present order; with `unlike`, waits until it is another one.
     fn wait_for_order(&self, unlike: Option<Order>) -> Order {
-        let mut status = lock(&self.status);
-        while Some(status.order) == unlike {
-            status = self.changed.wait(status).unwrap_or_else(PoisonError::into_inner);
-        }
+        let mut status = self.status.lock();
+        self.changed.wait_while(&mut status, |status| Some(status.order) == unlike);
         status.order
     }
 
-    /// csvfs is not there: waits until it may be started. False when there is another order now.
+    /// Waits until csvfs may be started. Returns false if the order has changed.
     fn wait_permitted(&self) -> bool {
-        let mut status = lock(&self.status);
-        status.is_known = true;
-        drop(status);
+        self.status.lock().is_known = true;
         self.notify();
-        status = lock(&self.status);
-        while status.order == Order::Run && !status.permit {
-            status = self.changed.wait(status).unwrap_or_else(PoisonError::into_inner);
-        }
+        let mut status = self.status.lock();
+        self.changed.wait_while(&mut status, |status| status.order == Order::Run && !status.permit);
         status.order == Order::Run && std::mem::take(&mut status.permit)
     }
 
     /// csvfs may be started now, if it does not run. Holds for one start.
     pub(crate) fn permit(&self) {
-        let mut status = lock(&self.status);
+        let mut status = self.status.lock();
         if status.is_known && status.pid.is_none() {
             status.permit = true;
             self.changed.notify_all();
         }
     }
 
-    /// Is it certain that csvfs does not run?
+    /// Whether it is certain that csvfs does not run.
     pub(crate) fn is_absent(&self) -> bool {
-        let status = lock(&self.status);
+        let status = self.status.lock();
         status.is_known && status.pid.is_none()
     }
 
     fn notify(&self) {
-        if let Some(Listener(notify)) = &*lock(&self.listener) {
+        if let Some(notify) = &*self.listener.lock() {
             notify();
         }
     }
 
     /// Waits out the back-off; ends early at an order.
     fn pause(&self, time: Duration) {
-        let status = lock(&self.status);
-        let unchanged = |status: &mut Status| status.order == Order::Run;
-        drop(self.changed.wait_timeout_while(status, time, unchanged));
+        self.changed.wait_while_for(&mut self.status.lock(), |status| status.order == Order::Run, time);
     }
 
     /// Stays with the process until it ends, by itself or by order. Returns how it ended.
@@ -403,14 +365,14 @@ impl Supervisor {
             match process.wait(Some(&self.wake), Some(CHECK_EVERY)) {
                 Ok(Woken::Order) => {
                     let _ = rustix::io::read(&self.wake, &mut [0u8; 8]);
-                    if lock(&self.status).order.ends() {
+                    if self.status.lock().order.ends() {
                         self.end(&process);
                         break;
                     }
                 }
                 Ok(Woken::Timeout) if !self.has_answered() && process.is_held_dead() => {
                     // The file system of a coordinator may take its time to be unmounted.
-                    let survives = lock(&self.status).order == Order::Run;
+                    let survives = self.status.lock().order == Order::Run;
                     if held.get_or_insert_with(Instant::now).elapsed() >= HELD_LIMIT || !survives {
                         mount_point::end_connection(&self.paths.mount_point.path());
                     }
@@ -438,7 +400,7 @@ impl Supervisor {
 
     /// A node that stops does not wait: it keeps its key and is fenced, and its next csvd waits again.
     fn wait_for_writes(&self, writes: &PendingWrites, log: &Events) {
-        writes.wait(|| lock(&self.status).order.ends(), |text| log.add(&self.name, "writes-pending", text));
+        writes.wait(|| self.status.lock().order.ends(), |text| log.add(&self.name, "writes-pending", text));
     }
 
     /// The kernel goes on writing for attached disks when csvfs has ended. Until that is over csvfs does not count as gone, so the node
@@ -459,9 +421,9 @@ impl Supervisor {
         }
     }
 
-    /// What follows is as after any end: it is seen that nothing stays mounted.
+    /// Kills a csvfs that has been unresponsive for too long.
     fn end_silent(&self, process: &Process, (silence, hung): (&mut Silence, &mut Silence), log: &Events) {
-        let why = self.must_stop.why();
+        let why = (self.must_stop)();
         let answers = why.is_none() && self.has_answered() || self.answers();
         let now = Instant::now();
         let has_to_stop = silence.check(now, SILENT_LIMIT, why.is_some(), || answers);
@@ -480,9 +442,8 @@ impl Supervisor {
         self.query(&Request::RoleStatus { volume: self.name.clone() }).is_ok()
     }
 
-    /// Has the csvfs that runs now answered just before?
     fn has_answered(&self) -> bool {
-        let answered = *lock(&self.answered);
+        let answered = *self.answered.lock();
         answered.is_some_and(|(pid, at)| Some(pid) == self.pid() && at.elapsed() < LIVES_FOR)
     }
 
@@ -511,18 +472,17 @@ impl Supervisor {
         let Some(device) = self.connection.share() else { return Ok(()) };
         let config = self.paths.config.to_string_lossy();
         let successor = Successor::start(&self.paths.program, &self.args(&config), device)?;
-        *lock(&self.successor) = Some(successor);
+        *self.successor.lock() = Some(successor);
         Ok(())
     }
 
-    /// Is another csvfs about to take the place of the one that runs?
     pub(crate) fn has_successor(&self) -> bool {
-        lock(&self.successor).is_some()
+        self.successor.lock().is_some()
     }
 
     /// The csvfs that runs stays.
     pub(crate) fn dismiss_successor(&self) {
-        let successor = lock(&self.successor).take();
+        let successor = self.successor.lock().take();
         drop(successor);
     }
 
@@ -531,9 +491,9 @@ impl Supervisor {
     }
 
     fn spawn(&self, log: &Events) -> anyhow::Result<Process> {
-        let successor = lock(&self.successor).take();
+        let successor = self.successor.lock().take();
         let Given { device, survives } = self.connection.give();
-        // Whoever looks at a mount that goes on waits for the csvfs that is to be started.
+        // A stat of a surviving mount would block until the next csvfs runs.
         if !survives && let Some(hidden) = mount_point::prepare(&self.paths.mount_point.path())? {
             log.add(&self.name, "files-hidden", hidden);
         }
@@ -595,7 +555,7 @@ mod tests {
 
     /// A csvfs that never listens: enough to be supervised.
     fn volume(dir: &Path) -> Arc<Supervisor> {
-        volume_that(dir, MustStop::new(|| None))
+        volume_that(dir, Box::new(|| None))
     }
 
     fn volume_that(dir: &Path, must_stop: MustStop) -> Arc<Supervisor> {
@@ -620,9 +580,8 @@ mod tests {
     }
 
     fn wait_pid(volume: &Supervisor, wanted: impl Fn(Option<i32>) -> bool) -> Option<i32> {
-        let status = lock(&volume.status);
-        let (status, result) =
-            volume.changed.wait_timeout_while(status, LIMIT, |status| !wanted(status.pid)).unwrap();
+        let mut status = volume.status.lock();
+        let result = volume.changed.wait_while_for(&mut status, |status| !wanted(status.pid), LIMIT);
         assert!(!result.timed_out(), "pid stays {:?}", status.pid);
         status.pid
     }
@@ -666,7 +625,7 @@ mod tests {
         let is_cut_off = Arc::clone(&cut_off);
         let why =
             move || is_cut_off.load(std::sync::atomic::Ordering::SeqCst).then(|| "no quorum".to_owned());
-        let volume = volume_that(dir.path(), MustStop::new(why));
+        let volume = volume_that(dir.path(), Box::new(why));
         let log = Events::open(dir.path());
         let (supervisor, its_log) = (Arc::clone(&volume), log.clone());
         let thread = std::thread::spawn(move || supervisor.supervise(&its_log));

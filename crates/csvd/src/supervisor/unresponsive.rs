@@ -2,36 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-/// Between looks at a csvfs that has to be still.
 pub(crate) const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// How long it may fail to answer. (The other nodes wait longer before they take anything over from a node that
-/// cannot be fenced; one that can be is fenced immediately.)
+/// While I/O must stop. The other nodes wait longer before they take over from a node that cannot be fenced.
 pub(crate) const SILENT_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 10 });
 
-/// How long it may fail to answer when nothing else is the matter. Whoever has files open there stalls all that time;
-/// when it has ended, applications get errors, and machines of the cluster are started again.
+/// At any other time. Applications stall for that long.
 pub(crate) const HUNG_LIMIT: Duration = Duration::from_secs(30);
 
 /// Why this node must do no I/O on a volume, if so.
-pub(crate) struct MustStop(Box<dyn Fn() -> Option<String> + Send + Sync>);
+pub(crate) type MustStop = Box<dyn Fn() -> Option<String> + Send + Sync>;
 
-impl MustStop {
-    pub(crate) fn new(why: impl Fn() -> Option<String> + Send + Sync + 'static) -> MustStop {
-        MustStop(Box::new(why))
-    }
-
-    pub(crate) fn why(&self) -> Option<String> {
-        (self.0)()
-    }
-}
-
-impl std::fmt::Debug for MustStop {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("MustStop")
-    }
-}
-
-/// Since when one process does not respond although it must be still.
+/// Since when one process does not respond although its I/O must stop.
 #[derive(Debug, Default)]
 pub(crate) struct Silence {
     since: Option<Instant>,

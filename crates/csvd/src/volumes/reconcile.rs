@@ -195,7 +195,7 @@ impl Reconciler {
     /// Why this node must do no I/O on a volume, if so: it may be presumed dead, or was fenced.
     fn must_stop(&self, name: &str) -> MustStop {
         let (volumes, name) = (Arc::downgrade(&self.volumes), name.to_owned());
-        MustStop::new(move || {
+        Box::new(move || {
             let volumes = volumes.upgrade()?;
             let node = &volumes.node;
             if node.quorum.is_starting() || node.is_stopping() {
