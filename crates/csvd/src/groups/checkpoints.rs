@@ -236,7 +236,7 @@ impl Checkpoints {
                     Ok(()) => drop(seen.insert(name, now)),
                     Err(Failed::Refused(refused)) => {
                         seen.insert(name, now);
-                        if self.owns_still(owner) {
+                        if self.node.owns_group(&owner.group, owner.generation) {
                             let text = format!("resource {resource}: {path} cannot move with it: {refused}");
                             self.node.event(resource, "resource-warning", text);
                         }
@@ -259,13 +259,6 @@ impl Checkpoints {
         }
         let put = Command::CheckpointPut { name: name.to_owned(), value, owner: Some(owner.clone()) };
         self.proposer.propose(put, PROPOSE_LIMIT).await.map(drop)
-    }
-
-    fn owns_still(&self, owner: &Ownership) -> bool {
-        let db = self.node.db.read();
-        db.groups
-            .get(&owner.group)
-            .is_some_and(|group| group.owner == Some(owner.node) && group.generation == owner.generation)
     }
 }
 

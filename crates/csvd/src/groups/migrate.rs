@@ -13,10 +13,11 @@
 //! before that entry, the guests are taken back. An unknown outcome is repeated until it is known. If the owner dies, the guests wait on
 //! the target until the group is reassigned. A restarted csvd begins again, and learns from each guest's state what was done.
 
+use super::incoming::comes;
 use super::service::{GroupRequest, GroupService, PREPARE_LIMIT, QUICK, SEND_LIMIT};
 use super::{Groups, Message};
 use crate::node::{Failed, LocalNode};
-use csv_cluster::db::{Command, GroupState, Node};
+use csv_cluster::db::{Command, Node};
 use csv_node_tools::groups::MoveProgress;
 use csv_types::NodeId;
 use parking_lot::Mutex;
@@ -169,12 +170,8 @@ impl Migration {
     }
 
     fn releases(&self) -> bool {
-        let db = self.node.db.read();
-        db.groups.get(&self.order.group).is_some_and(|group| {
-            group.owner == Some(self.node.me())
-                && group.generation == self.order.generation
-                && matches!(&group.state, GroupState::Releasing { to, .. } if *to == Some(self.order.to))
-        })
+        let (Order { group, generation, to, .. }, db) = (&self.order, self.node.db.read());
+        self.node.owns_group(group, *generation) && comes(&db, group, *generation, *to)
     }
 
     /// Checks that every guest is still paused here, and complete on the target.
@@ -201,7 +198,7 @@ impl Migration {
             return self.stay(&why).await;
         }
         let (name, generation, node) = (self.order.group.clone(), self.order.generation, self.node.me());
-        let command = Command::GroupMigrated { name, generation, node };
+        let command = Command::GroupMigrated { name: name.clone(), generation, node };
         loop {
             match self.service.proposer.propose(command.clone(), PROPOSE_LIMIT).await {
                 Ok(_) => return Ok(()),
@@ -212,7 +209,7 @@ impl Migration {
                     }
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
-                Err(Failed::Refused(refused)) if !self.owns() => {
+                Err(Failed::Refused(refused)) if !self.node.owns_group(&name, generation) => {
                     // The group has moved, or was reassigned, so there is nothing to take back.
                     tracing::debug!(group = self.order.group, %refused, "the move was told already, or is void");
                     return Ok(());
@@ -224,14 +221,6 @@ impl Migration {
         }
     }
 
-    fn owns(&self) -> bool {
-        let db = self.node.db.read();
-        let group = db.groups.get(&self.order.group);
-        group.is_some_and(|group| {
-            group.owner == Some(self.node.me()) && group.generation == self.order.generation
-        })
-    }
-
     /// The migration has failed: resumes the guests here, and informs the target and the database.
     async fn stay(&self, why: &str) -> Result<(), ()> {
         for machine in &self.order.machines {
@@ -239,11 +228,8 @@ impl Migration {
             if status.is_ok_and(|status| status.has_left()) {
                 let back = self.groups.control(machine, "take-back", json!({}), BACK_LIMIT).await;
                 if let Err(why) = back {
-                    self.node.event(
-                        machine,
-                        "resource-warning",
-                        format!("{machine} cannot resume on this node: {why}"),
-                    );
+                    let text = format!("{machine} cannot resume on this node: {why}");
+                    self.node.event(machine, "resource-warning", text);
                 }
             }
         }

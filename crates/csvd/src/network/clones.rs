@@ -3,9 +3,8 @@
 //! A clone has the node's key, so the other nodes cannot tell the two apart. The clone has to recognize itself.
 
 use super::address_book::Addresses;
-use crate::node::Identity;
+use crate::node::{AskNode, Identity};
 use anyhow::{Result, bail};
-use bytes::Bytes;
 use csv_net::{PeerAddr, Peers, PeersOptions, Secrets, who_is_at};
 use csv_node_tools::address::is_local;
 use csv_node_tools::check::NodeRequest;
@@ -59,16 +58,13 @@ impl Claim<'_> {
     async fn addresses_by_others(&self) -> Vec<IpAddr> {
         let peers = Peers::new(self.secrets.clone(), PeersOptions::default());
         peers.set(&self.nodes);
-        let request = Bytes::from(serde_json::to_vec(&NodeRequest::Addresses).unwrap_or_default());
         let mut asked = JoinSet::new();
         for node in peers.status().into_keys() {
-            let (peers, request) = (peers.clone(), request.clone());
-            asked.spawn(async move { peers.admin(node, request, ASK_LIMIT).await });
+            let peers = peers.clone();
+            asked.spawn(async move { peers.ask::<Addresses>(node, NodeRequest::Addresses, ASK_LIMIT).await });
         }
         while let Some(reply) = asked.join_next().await {
-            if let Ok(Ok(json)) = reply
-                && let Ok(mut told) = serde_json::from_slice::<Addresses>(&json)
-            {
+            if let Ok(Ok(mut told)) = reply {
                 return told.remove(&self.identity.node).unwrap_or_default();
             }
         }

@@ -4,6 +4,7 @@
 //! A node that was away may be called by a leader that has joined meanwhile, and so asks the nodes that it knows. An evicted node's number
 //! was assigned, so it is not asked about.
 
+use crate::node::AskNode;
 use crate::node::identity::Member;
 use csv_cluster::db::{ClusterDb, Witness};
 use csv_cluster::networks::Networks;
@@ -67,12 +68,11 @@ impl Introduced {
         self.0.asking.store(true, Ordering::Release);
         let (shared, peers) = (Arc::clone(&self.0), peers.clone());
         tokio::spawn(async move {
-            let request = serde_json::to_vec(&NodeRequest::Members).unwrap_or_default();
             let mut answers = 0;
             for node in peers.status().into_keys() {
-                let answer = peers.admin(node, request.clone().into(), ASK_LIMIT).await;
-                let keys = answer.ok().and_then(|answer| serde_json::from_slice::<Keys>(&answer).ok());
-                let Some(keys) = keys else { continue };
+                let Ok(keys) = peers.ask::<Keys>(node, NodeRequest::Members, ASK_LIMIT).await else {
+                    continue;
+                };
                 answers += 1;
                 // One that was away as well may know no more than this node.
                 let is_known = keys.contains_key(&wanted);

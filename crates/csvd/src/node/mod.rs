@@ -177,4 +177,11 @@ impl LocalNode {
             .map(|node| (node.id, node.name.clone()))
             .collect()
     }
+
+    pub(crate) fn owns_group(&self, name: &str, generation: u64) -> bool {
+        let db = self.db.read();
+        db.groups
+            .get(name)
+            .is_some_and(|group| group.owner == Some(self.me()) && group.generation == generation)
+    }
 }

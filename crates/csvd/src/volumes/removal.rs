@@ -66,22 +66,15 @@ impl Removal {
 
     /// Waits until one node has cleared the keys or all have failed, by the events after number `after`. Returns the failures.
     async fn await_keys(&self, name: &str, after: u64, reaching: &BTreeSet<NodeId>) -> Vec<String> {
-        let deadline = tokio::time::Instant::now() + FREE_LIMIT;
-        let mut changes = self.node.db.changes();
-        loop {
-            let events = lun_events(&self.node.db.read(), name, after);
-            let Some(left) = left_undone(&events) else { return Vec::new() };
-            if reaching.iter().all(|node| left.contains_key(node)) {
-                return left.into_values().collect();
-            }
-            if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
-                let mut left: Vec<String> = left.into_values().collect();
-                left.push(format!(
-                "it is not known yet whether the LUN of {name} is free; check `csvctl events` for the result"
-            ));
-                return left;
-            }
-        }
+        let left = |db: &ClusterDb| left_undone(&lun_events(db, name, after));
+        let is_over =
+            |db: &ClusterDb| left(db).is_none_or(|left| reaching.iter().all(|node| left.contains_key(node)));
+        let is_known = self.node.db.wait_until(FREE_LIMIT, is_over).await;
+        let Some(left) = left(&self.node.db.read()) else { return Vec::new() };
+        let unknown = format!(
+            "it is not known yet whether the LUN of {name} is free; check `csvctl events` for the result"
+        );
+        left.into_values().chain((!is_known).then_some(unknown)).collect()
     }
 
     /// Waits until a node has released the LUN of a removed volume. Returns a warning if it does not confirm that in time.
