@@ -353,7 +353,7 @@ test-vm: lab-deps build
 	$(CARGO_TEST) $(RELEASE) --test guests -- --nocapture --test-threads=1
 
 # The previous release.
-UPGRADE_FROM ?= 3e6d0e9f
+UPGRADE_FROM ?= f544aae6
 OLD := $(CURDIR)/target/upgrade/$(UPGRADE_FROM)
 
 test-upgrade: lab-deps test-build

@@ -21,8 +21,8 @@ if [ -n "$csvfs_outdated" ]; then
 fi
 case $(csvfs_running '') in *csvfs* | *csv-rhs*)
 	csvfs_level=$(csvctl cluster status --json 2>/dev/null | sed -n -E 's/.*"feature_level": *([0-9]+).*/\1/p' | head -n 1)
-	if [ "${csvfs_level:-0}" -lt 10 ]; then
-		csvfs_refuse "its cluster does not report feature level 10 or higher (found: ${csvfs_level:-none})" \
+	if [ "${csvfs_level:-0}" -lt 11 ]; then
+		csvfs_refuse "its cluster does not report feature level 11 or higher (found: ${csvfs_level:-none})" \
 			"Check that csvd runs, and try 'csvctl cluster update-level'. Otherwise stop the VMs and run 'systemctl stop csvd' on every node"
 	fi
 	;;

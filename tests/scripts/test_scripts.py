@@ -37,17 +37,17 @@ class UpgradeCheckTests(Case):
         return self.run_script("sh", "-e", SCRIPTS.parent / "packaging/check-upgrade.sh")
 
     def test_a_current_or_stopped_node_is_upgraded(self):
-        self.assertEqual(self.check(10, "csvd", "csvfs", "csv-rhs"), (0, ""))
+        self.assertEqual(self.check(11, "csvd", "csvfs", "csv-rhs"), (0, ""))
         self.assertEqual(self.check(None), (0, ""))
 
     def test_a_serving_node_of_a_low_or_unknown_level_is_refused(self):
-        for level in (9, None):
+        for level in (10, None):
             status, text = self.check(level, "csvd", "csvfs")
             self.assertEqual(status, 1)
             self.assertIn("csvctl cluster update-level", text)
 
     def test_a_process_of_an_older_package_is_named(self):
-        status, text = self.check(10, "csvd", "csvfs.dpkg-new (deleted)")
+        status, text = self.check(11, "csvd", "csvfs.dpkg-new (deleted)")
         self.assertEqual(status, 1)
         self.assertIn("older than the installed package: csvfs.", text)
 

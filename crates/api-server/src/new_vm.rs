@@ -3,7 +3,7 @@
 //! Each node records its CPU models and machine types in the database, so that one that is down counts too.
 
 use crate::call::Api;
-use csv_cluster::db::{ClusterDb, Resource, STOPS_LEVEL};
+use csv_cluster::db::{ClusterDb, Resource};
 use csv_cluster::groups::fit::recorded;
 use csv_cluster::groups::fit::{cpu_models_key as key, machine_types_key as types_key};
 use csv_vm::qemu::{GENERATION_ID, HOTPLUG, TABLET, VHOST_NET, cpu, machine_type};
@@ -120,7 +120,7 @@ pub(crate) fn add_defaults(db: &ClusterDb, properties: &mut BTreeMap<String, Opt
         (VHOST_NET, Some(true.to_string())),
     ];
     let has_screen = given("vnc").and_then(Option::as_deref).is_some_and(|vnc| vnc != "none");
-    defaults.push((TABLET, (has_screen && db.feature_level >= STOPS_LEVEL).then(|| true.to_string())));
+    defaults.push((TABLET, has_screen.then(|| true.to_string())));
     let missing =
         Vec::from_iter(defaults.into_iter().filter(|(name, value)| value.is_some() && given(name).is_none()));
     properties.extend(missing.into_iter().map(|(name, value)| (name.to_owned(), value)));

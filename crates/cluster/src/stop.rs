@@ -14,8 +14,7 @@
 mod tests;
 
 use crate::db::{
-    ClusterDb, Command, Group, GroupState, Node, Resource, ResourceState, STOPS_LEVEL, StopStage,
-    VolumeState, Witness,
+    ClusterDb, Command, Group, GroupState, Node, Resource, ResourceState, StopStage, VolumeState, Witness,
 };
 use crate::failover::NodeReport;
 use crate::quorum::{VoterId, has_quorum};
@@ -187,16 +186,6 @@ impl Stop {
         let next = match node.stop_stage {
             StopStage::Dismissed => return Next::Done,
             _ if !node.leaving => leave(local),
-            // No leader dismisses a node during a rolling upgrade.
-            _ if db.feature_level < STOPS_LEVEL => {
-                let is_used = |other: &Node| other.stands() && groups_on(db, other.id).next().is_some();
-                let waits =
-                    others().any(|other| if other.leaving { is_used(other) } else { owns && other.stands() });
-                if !waits {
-                    return Next::Done;
-                }
-                Next::Wait
-            }
             StopStage::Working => {
                 Next::Propose(Box::new(Command::NodeIdle { node: local.me, incarnation: local.incarnation }))
             }

@@ -170,12 +170,6 @@ impl dyn Backend {
         let _reported_with_the_samples = self.ledger().history.add(id, record);
     }
 
-    /// Fails unless the cluster has reached this feature level.
-    pub fn check_level(&self, needed: u32) -> Result<()> {
-        let level = self.db()?.feature_level;
-        if level < needed { Err(refusal(Refused::FeatureLevel { needed, level })) } else { Ok(()) }
-    }
-
     /// A property that holds JSON.
     pub fn load<T: DeserializeOwned>(&self, key: &str) -> Option<T> {
         serde_json::from_str(&self.property(key)?).ok()

@@ -5,7 +5,7 @@
 
 use crate::snapshots::schedule::load;
 use crate::{Backend, Result, names, usage};
-use csv_cluster::db::{ClusterDb, Command, OWNERS_LEVEL, Resource, Volume};
+use csv_cluster::db::{ClusterDb, Command, Resource, Volume};
 use csv_file_helper::files::Recorded;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -63,10 +63,9 @@ pub(crate) fn unsearched(db: &ClusterDb) -> BTreeSet<String> {
     volumes.map(|volume| volume.name.clone()).collect()
 }
 
-/// A node of an earlier release takes snapshots without recording anything, so this waits for the feature level.
 pub(crate) fn note_searched(node: &dyn Backend, db: &ClusterDb, listed: &[String]) -> Result<()> {
     let open = unsearched(db);
-    if db.feature_level < OWNERS_LEVEL || !listed.iter().any(|volume| open.contains(volume)) {
+    if !listed.iter().any(|volume| open.contains(volume)) {
         return Ok(());
     }
     let done = db.volumes.values().filter(|volume| {

@@ -5,7 +5,7 @@ use crate::runner::{self, Requester};
 use crate::{Backend, Result, machine};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, Role};
-use csv_cluster::db::{Batch, Claim, ClusterDb, Command, OWNERS_LEVEL, OperationChange};
+use csv_cluster::db::{Batch, Claim, ClusterDb, Command, OperationChange};
 use csv_vm::disk_move::Plan;
 use serde::Deserialize;
 
@@ -17,18 +17,8 @@ struct Move {
     plan: Plan,
 }
 
-/// Leaves out the moves that a node of the previous release has adopted and still drives. It claims their properties, and takes a
-/// missing one for a move that is resolved.
 fn leftovers(db: &ClusterDb) -> impl Iterator<Item = (&String, &String)> {
-    let is_old = |node| db.nodes.get(node).is_some_and(|node| node.feature_level < OWNERS_LEVEL);
-    let is_driven = move |key: &String| {
-        let claim = Claim::activity(key);
-        db.operations
-            .running
-            .values()
-            .any(|record| record.stage.claims.contains(&claim) && is_old(&record.driver))
-    };
-    PREFIXES.iter().flat_map(|prefix| db.properties_with(prefix)).filter(move |(key, _)| !is_driven(key))
+    PREFIXES.iter().flat_map(|prefix| db.properties_with(prefix))
 }
 
 fn is_adopted(db: &ClusterDb, key: &str) -> bool {

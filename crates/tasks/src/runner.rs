@@ -8,7 +8,7 @@ use crate::{Backend, Result, Running, refusal, tasks};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, Problem, Role, Task};
 use csv_cluster::db::operation::{Ending, Stage};
-use csv_cluster::db::{Batch, Claim, ClusterDb, Command, OWNERS_LEVEL, Operation, OperationChange};
+use csv_cluster::db::{Batch, Claim, ClusterDb, Command, Operation, OperationChange};
 use csv_vm::disk_move::reached;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -87,7 +87,7 @@ fn record(
         stage,
         is_cancelled: false,
         ending: None,
-        is_routine: is_routine && node.db()?.feature_level >= OWNERS_LEVEL,
+        is_routine,
     })
 }
 

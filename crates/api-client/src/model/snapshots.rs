@@ -340,10 +340,10 @@ pub struct ScheduleSpec {
     /// `VOLUME`, or `HOST:VOLUME` for a volume of another cluster that every node reaches with SSH.
     #[serde(default, deserialize_with = "typed::trimmed")]
     pub replicate_to: Option<String>,
-    /// For the files of VMs on these volumes, the volume that replaces the one in `replicate_to`. Needs feature level 11.
+    /// For the files of VMs on these volumes, the volume that replaces the one in `replicate_to`.
     #[serde(default, deserialize_with = "typed::or_empty", skip_serializing_if = "BTreeMap::is_empty")]
     pub map_volumes: BTreeMap<String, String>,
-    /// Each VM gets snapshots of its own. This and the following fields need feature level 10.
+    /// Each VM gets snapshots of its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vms: Vec<String>,
     /// As `vms`, for all VMs, also those that are created later.
@@ -365,7 +365,6 @@ pub struct ScheduleSpec {
     pub keep_daily: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_weekly: Option<u32>,
-    /// This and the next three fields need feature level 11.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_monthly: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -7,7 +7,6 @@ use csv_api_client::model::{
     BackupFilter, BackupHold, BackupPruning, BackupVerification, Change, NewBackup, Problem, Protection,
     Remedy, VmBackup, VmRecovery,
 };
-use csv_cluster::db::{OWNERS_LEVEL, Refused};
 use csv_file_helper::backup::Listed;
 use csv_tasks::backup_retention::Pruner;
 use csv_tasks::kinds::back_up_vm::BackUpVm;
@@ -165,11 +164,6 @@ pub(crate) fn prune(
 }
 
 pub(crate) fn hold(call: &Call, BackupHold { directory, vm, backup, held }: BackupHold) -> Result<Change> {
-    // An earlier release would prune it anyway.
-    let level = call.node().db()?.feature_level;
-    if level < OWNERS_LEVEL {
-        return Err(crate::refusal(Refused::FeatureLevel { needed: OWNERS_LEVEL, level }));
-    }
     let (directory, shelves) = select(call, &directory, vm.as_deref(), Some(&backup))?;
     let [listed] = Vec::from_iter(shelves.iter().flatten().filter(|listed| listed.name == backup))[..] else {
         return Err(Problem::new(

@@ -7,7 +7,7 @@ use crate::call::Call;
 use csv_api_client::model::{
     Change, FailoverAction, FailoverStep, PlanFilter, Problem, ProblemKind, Remedy, RequestedVm, SiteFailover,
 };
-use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL};
+use csv_cluster::db::{ClusterDb, Command};
 use csv_cluster::groups::manager::GroupView;
 use csv_tasks::kinds::recover_vm::{Mode, RecoverVm};
 use csv_tasks::names::told;
@@ -404,7 +404,7 @@ pub(crate) fn fail_over(call: &Call, order: SiteFailover) -> Result<Change> {
             .is_test()
             .then_some(())
             .ok_or_else(|| Problem::invalid("only a test takes a network; see `csvctl site map`"))?;
-        map::check_bridge(bridge).and(call.node().check_level(FLEET_LEVEL))?;
+        map::check_bridge(bridge)?;
         // Each libvirt guest is checked when its definition has been copied.
         let planned = vms.iter().flat_map(|of| of.bridges(db));
         isolation::check(bridge, planned.chain(isolation::used_here(call.node(), db)?))?;

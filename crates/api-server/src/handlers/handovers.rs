@@ -13,7 +13,7 @@ use csv_api_client::model::{
     BatchOutcome, Change, Problem, ProblemKind, Remedy, RequestedVm, ReturnedVm, RosterVm, SiteFailback,
     SiteRequest, SiteReturn, VmStop,
 };
-use csv_cluster::db::{Claim, ClusterDb, FLEET_LEVEL, Resource};
+use csv_cluster::db::{Claim, ClusterDb, Resource};
 use csv_tasks::kinds::remove_vm::RemoveVm;
 use csv_tasks::names::uuid;
 use csv_tasks::runner::Job;
@@ -349,7 +349,6 @@ impl Handover {
 
 pub(crate) fn fail_back(call: &Call, SiteFailback { to, vms, trust }: SiteFailback) -> Result<Change> {
     let (node, db) = (call.node(), call.fresh_db()?);
-    node.check_level(FLEET_LEVEL)?;
     let remembered = || Some(format!("[{}]", node.load::<String>(FAILBACK_TO_KEY)?));
     let to = to.or_else(remembered).ok_or_else(|| {
         Problem::refusal(

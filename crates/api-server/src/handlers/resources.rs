@@ -83,7 +83,7 @@ fn check_vm(call: &Call, db: &ClusterDb, after: &ClusterDb) -> Result<Vec<String
         .map_or(Ok(()), |old| csv_tasks::sites::custody::check_held(db, old))?;
     let kept = old.map(files).unwrap_or_default();
     let added = Vec::from_iter(files(new).into_iter().filter(|file| !kept.contains(file)));
-    check_template(call, old, new, files(new) == kept)?;
+    check_template(old, new, files(new) == kept)?;
     qemu::cloud_init::check_edit(&old.map(|old| old.properties.clone()).unwrap_or_default(), &new.properties)
         .map_err(Problem::invalid)?;
     added.iter().try_for_each(|file| paths::check_image(call.node(), file))?;
@@ -100,17 +100,11 @@ fn check_vm(call: &Call, db: &ClusterDb, after: &ClusterDb) -> Result<Vec<String
 }
 
 /// Only its operation makes a template, because that also protects the disks.
-fn check_template(
-    call: &Call,
-    old: Option<&db::Resource>,
-    new: &db::Resource,
-    keeps_files: bool,
-) -> Result<()> {
-    let named = |start: &'static str| {
-        new.properties.iter().filter(move |(key, _)| key.to_lowercase().starts_with(start))
-    };
-    named(qemu::cloud_init::PREFIX).next().map(|_| call.node().check_level(db::FLEET_LEVEL)).transpose()?;
-    let mut values = named(csv_types::groups::TEMPLATE)
+fn check_template(old: Option<&db::Resource>, new: &db::Resource, keeps_files: bool) -> Result<()> {
+    let mut values = new
+        .properties
+        .iter()
+        .filter(|(key, _)| key.to_lowercase().starts_with(csv_types::groups::TEMPLATE))
         .map(|(_, value)| csv_types::input::switch(value) != Ok(false))
         .peekable();
     let was_template = old.is_some_and(db::Resource::is_template);

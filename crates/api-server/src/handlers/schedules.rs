@@ -4,7 +4,7 @@ use crate::call::Call;
 use crate::{Result, names};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, Patch, Problem, Retention, Schedule, ScheduleSpec};
-use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL, OWNERS_LEVEL, Refused};
+use csv_cluster::db::{ClusterDb, Command};
 use csv_file_helper::replication::Destination;
 use csv_tasks::kinds::back_up_vm::check_full_every;
 use csv_tasks::paths::by_volume;
@@ -100,12 +100,6 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
     }
     check_settings(call.name(), spec)?;
     spec.all_vms.take_if(|all| !*all);
-    let has_new_counts = spec.keep_monthly.or(spec.keep_yearly).is_some()
-        || spec.keep_replicas.is_some()
-        || spec.keep_backups.is_some();
-    if has_new_counts && db.feature_level < OWNERS_LEVEL {
-        return Err(crate::refusal(Refused::FeatureLevel { needed: OWNERS_LEVEL, level: db.feature_level }));
-    }
     spec.backup_to = spec.backup_to.as_ref().map(|typed| backups::directory(typed)).transpose()?;
     spec.proxmox_guests.sort_unstable();
     spec.proxmox_guests.dedup();
@@ -138,7 +132,6 @@ fn check_destinations(
 ) -> Result<()> {
     let is_of_vms = spec.vm.is_some() || spec.has_members();
     if !spec.map_volumes.is_empty() {
-        call.node().check_level(FLEET_LEVEL)?;
         if !is_of_vms || spec.replicate_to.is_none() {
             return Err(Problem::invalid("only a schedule that replicates VMs can map volumes"));
         }
@@ -263,10 +256,7 @@ fn save(call: &Call, db: &ClusterDb, mut spec: ScheduleSpec, keeps_source: bool)
         (_, None) => check_room(Plan::all(db).len())?,
         _ => {}
     }
-    // An earlier release would drop the ID when it edits the schedule.
-    let id = before
-        .as_ref()
-        .map_or_else(|| (db.feature_level >= OWNERS_LEVEL).then(uuid::Uuid::new_v4), |before| before.id);
+    let id = before.as_ref().map_or_else(|| Some(uuid::Uuid::new_v4()), |before| before.id);
     let since = before
         .filter(|before| {
             (&before.spec.replicate_to, &before.spec.backup_to) == (&spec.replicate_to, &spec.backup_to)

@@ -2,9 +2,8 @@
 
 use crate::call::Call;
 use crate::{Result, names};
-use csv_api_client::model::ProblemKind;
-use csv_api_client::model::{Change, DespiteGuests, FileHolder, Problem, Shutdown, ShutdownStage};
-use csv_cluster::db::{ClusterDb, Command, EventKind, GroupState, Level, Node, STOPS_LEVEL, StopStage};
+use csv_api_client::model::{Change, DespiteGuests, FileHolder, Shutdown, ShutdownStage};
+use csv_cluster::db::{ClusterDb, Command, EventKind, GroupState, Level, Node, StopStage};
 use csv_cluster::stop;
 use csv_tasks::running_guests;
 use csv_tasks::sites::guards;
@@ -13,17 +12,6 @@ const WARNINGS_MAX: usize = 50;
 
 pub(crate) fn begin(call: &Call) -> Result<Change> {
     let db = call.node().fresh_db()?;
-    if db.feature_level < STOPS_LEVEL {
-        let detail = format!(
-            "a shutdown needs feature level {STOPS_LEVEL}, and the cluster is at {}",
-            db.feature_level
-        );
-        return Err(Problem::new(
-            ProblemKind::Conflict,
-            detail,
-            "Upgrade all nodes, and run `csvctl cluster update-level`.",
-        ));
-    }
     if call.query::<DespiteGuests>()?.force != Some(true) && progress(&db).stage == ShutdownStage::None {
         // The QEMU of a built-in VM keeps the name that it was started with, and has a process name of this form.
         let is_unmanaged = |guest: &str, holder: &FileHolder| {
@@ -122,7 +110,6 @@ mod tests {
     #[test]
     fn the_progress_follows_the_stages() {
         let mut bed = Bed::nodes(1);
-        bed.db.feature_level = STOPS_LEVEL;
         bed.machine("vm", 1);
         let (node, incarnation) = (n(1), bed.db.nodes[&n(1)].incarnation);
         assert_eq!(progress(&bed.db), none());

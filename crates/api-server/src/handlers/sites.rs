@@ -7,7 +7,7 @@ use crate::{Result, names};
 use csv_api_client::model::{
     Change, Site, SiteMap, SiteMapEdit, SiteReclaim, SiteRoster, SiteSettings, StopHow, TakenVms, VmStop,
 };
-use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL};
+use csv_cluster::db::{ClusterDb, Command};
 use csv_cluster::groups::site_watch::{self, START_UNANSWERED_KEY};
 use csv_tasks::edits;
 use csv_tasks::kinds::remove_vm::RemoveVm;
@@ -63,7 +63,6 @@ pub(crate) fn forget(call: &Call) -> Result<Change> {
 
 pub(crate) fn accept_roster(call: &Call, roster: SiteRoster) -> Result<TakenVms> {
     let (node, db) = (call.node(), call.node().fresh_db()?);
-    node.check_level(FLEET_LEVEL)?;
     let has_changed = node.order_all(&db, roster::tie_breaks(&db, &roster))?;
     let db = if has_changed { node.fresh_db()? } else { db };
     // While the replicas cannot be listed, every record stays.
@@ -88,7 +87,6 @@ pub(crate) fn get_map(call: &Call) -> Result<SiteMap> {
 pub(crate) fn edit_map(call: &Call, edit: SiteMapEdit) -> Result<Change> {
     let db = call.fresh_db()?;
     let new = map::edited(map::of(&db), edit)?;
-    call.node().check_level(FLEET_LEVEL)?;
     Ok((map::of(&db) != new && call.node().replace(&db, map::KEY, &new)?).into())
 }
 

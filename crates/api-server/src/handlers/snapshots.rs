@@ -214,7 +214,6 @@ pub(crate) fn restore_vm(call: &Call, VmRestore { snapshot }: VmRestore) -> Resu
 
 pub(crate) fn clone_vm(call: &Call, VmClone { name, snapshot, template }: VmClone) -> Result<Change> {
     let is_template = template == Some(true);
-    is_template.then(|| call.node().check_level(csv_cluster::db::FLEET_LEVEL)).transpose()?;
     call.begin(
         &CloneVm::new(call.node(), &*call.fresh_db()?, call.name(), name, snapshot)?.as_template(is_template),
     )

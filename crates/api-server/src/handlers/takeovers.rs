@@ -6,7 +6,7 @@ use super::vms;
 use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::{BatchOutcome, Change, Problem, ReturnedVm, SiteReturn, VmStop};
-use csv_cluster::db::{ClusterDb, FLEET_LEVEL};
+use csv_cluster::db::ClusterDb;
 use csv_tasks::kinds::recover_vm::{Mode, RecoverVm, held_writes};
 use csv_tasks::kinds::rename_vm::RenameVm;
 use csv_tasks::names::uuid;
@@ -119,7 +119,6 @@ impl Offer {
 
 pub(crate) fn take_over(call: &Call, mut step: SiteReturn) -> Result<Change> {
     let db = call.fresh_db()?;
-    call.node().check_level(FLEET_LEVEL)?;
     for (id, why) in &step.failures {
         let (id, outcome) =
             (uuid(id)?, BatchOutcome { vm: String::new(), error: Some(why.clone()), warning: None });

@@ -7,7 +7,7 @@ use crate::call::Call;
 use csv_api_client::model::{
     BatchOutcome, Change, Deployment, DiskKind, Problem, ProblemKind, Remedy, TemplateSpec, VmDiskSpec,
 };
-use csv_cluster::db::{ClusterDb, FLEET_LEVEL, Resource};
+use csv_cluster::db::{ClusterDb, Resource};
 use csv_tasks::deployment::{self, NewVm};
 use csv_tasks::kinds::clone_vm::{CloneVm, Deployed};
 use csv_tasks::kinds::make_template::MakeTemplate;
@@ -24,7 +24,6 @@ pub(crate) fn put(call: &Call, TemplateSpec { template }: TemplateSpec) -> Resul
     if vms::named(&db, call)?.is_template() == template {
         return Ok(false.into());
     }
-    call.node().check_level(FLEET_LEVEL)?;
     call.begin(&MakeTemplate::new(&db, call.name(), template)?)
 }
 

@@ -17,12 +17,6 @@ use uuid::Uuid;
 
 /// The highest feature level that this software knows.
 pub const FEATURE_LEVEL: u32 = 11;
-/// From this level on, schedules have random IDs and separate counts, and the database has room for the state of many VMs.
-pub const OWNERS_LEVEL: u32 = 11;
-/// From this level on, a stopping node waits for the peers that need it, and the whole cluster can be shut down.
-pub const STOPS_LEVEL: u32 = 11;
-/// From this level on, there are templates, cloud-init settings, and the records that two sites keep of each other.
-pub const FLEET_LEVEL: u32 = 11;
 
 /// A command with its time and its sender; what goes through the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -276,8 +270,10 @@ pub enum Command {
     SecretsSet { secrets: Secrets },
     /// Lets commands of this level in; every node must know it.
     RaiseFeatureLevel { level: u32 },
-    /// Upgrades the database of an old release; see [`crate::migrate`].
+    /// Only in stored logs: `MigrateTo` level 11, for a database below level 10.
     Migrate,
+    /// Upgrades the database of an old release; see [`crate::migrate`].
+    MigrateTo { level: u32 },
 
     /// A new group without resources, not wanted online.
     GroupAdd { name: String, policy: GroupPolicy },
@@ -407,18 +403,6 @@ pub struct ResourceChange {
 pub const EVENTS_PER_COMMAND_MAX: usize = 64;
 
 impl Command {
-    /// The level that the command needs if the previous release does not know it. Such a node would stop at it in the log.
-    pub(super) fn new_in_level(&self) -> Option<u32> {
-        if let Command::Batch(batch) = self {
-            return batch.commands.iter().filter_map(Command::new_in_level).max();
-        }
-        matches!(
-            self,
-            Command::NodeIdle { .. } | Command::NodesDismiss { .. } | Command::ClusterShutdown { .. }
-        )
-        .then_some(STOPS_LEVEL)
-    }
-
     /// The commands of a batch, or this one.
     #[expect(clippy::wildcard_enum_match_arm, reason = "only a batch has parts")]
     pub fn parts_mut(&mut self) -> &mut [Command] {

@@ -1,6 +1,6 @@
 //! The passwords of a group's file server. They are stored as checkpoints of the group, so they outlive each of its shares.
 
-use super::{ClusterDb, FileHead, OWNERS_LEVEL, Resource};
+use super::{ClusterDb, FileHead, Resource};
 use std::collections::BTreeMap;
 
 /// Samba's passwords and its identity.
@@ -32,7 +32,7 @@ impl ClusterDb {
     #[must_use]
     pub fn needs_passwords(&self, resource: &Resource) -> bool {
         resource.kind == "FileShare"
-            && self.feature_level >= OWNERS_LEVEL
+            && self.rules().has_group_passwords
             && self.has_own_passwords(&resource.group)
     }
 
@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn the_passwords_of_a_share_pass_to_its_group_and_end_with_it() {
         let mut bed = Bed::nodes(1);
-        bed.db.feature_level = OWNERS_LEVEL - 1;
+        bed.db.feature_level = 10;
         bed.group("files", &[]);
         let paths =
             ["/s/fileserver/files/private/passdb.tdb", "/etc/own", "/s/fileserver/files/private/secrets.tdb"];
@@ -90,7 +90,7 @@ mod tests {
                 owner: None,
             });
         }
-        bed.ok(Command::RaiseFeatureLevel { level: OWNERS_LEVEL });
+        bed.ok(Command::RaiseFeatureLevel { level: 11 });
         assert_eq!(bed.db.resources["docs"].checkpoints, ["/etc/own"]);
         let of_group = [(key("files", 0), b"p".to_vec()), (key("files", 1), b"s".to_vec())];
         assert_eq!(bed.db.checkpoints[&FileHead::key("docs", 0)], b"o");

@@ -40,8 +40,8 @@ pub use apply::restore::{RESTORE_EPOCHS, RESTORE_GENERATIONS, RESTORE_NODES};
 pub use checkpoint::{FileHead, Followed};
 pub use claim::{Access, Claim};
 pub use command::{
-    Answer, Applied, Batch, Command, DecodeError, Envelope, FEATURE_LEVEL, FLEET_LEVEL, Init, NewNode,
-    NewResource, OWNERS_LEVEL, Ownership, ResourceChange, STOPS_LEVEL, decode_answer, encode_answer,
+    Answer, Applied, Batch, Command, DecodeError, Envelope, FEATURE_LEVEL, Init, NewNode, NewResource,
+    Ownership, ResourceChange, decode_answer, encode_answer,
 };
 pub use csv_types::hidden::is_secret;
 pub use events::{Event, EventKind, Events, Level, NewEvent};
@@ -80,7 +80,7 @@ pub const TOKENS_MAX: usize = 64;
 pub const STOP_MS: u64 = 3_000;
 /// Groups, resources, properties and checkpoints: of each at most so many.
 pub const RECORDS_MAX: usize = 4096;
-/// Properties, from [`OWNERS_LEVEL`] on. A schedule has up to three for each VM.
+/// Properties. A schedule has up to three for each VM.
 pub const PROPERTIES_MAX: usize = 65_536;
 /// Bytes of a property, and of all properties of a resource.
 pub const PROPERTY_BYTES_MAX: usize = 64 << 10;

@@ -88,7 +88,7 @@ pub struct Operation {
     pub stage: Stage,
     pub is_cancelled: bool,
     pub ending: Option<Ending>,
-    /// It must not displace other records from the history. Set only from [`super::OWNERS_LEVEL`] on.
+    /// It must not displace other records from the history.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_routine: bool,
 }

@@ -1,7 +1,7 @@
 //! Opens the stored database of a cluster that is too old for a rolling upgrade.
 //!
 //! Below [`BASE_LEVEL`], csvd runs only Raft and membership. Each node replays its log under the `Rules` of the stored level,
-//! and records its version. The leader then submits one [`Command::Migrate`], after which volumes and groups start.
+//! and records its version. The leader then submits one command, after which volumes and groups start.
 
 mod replay;
 #[cfg(test)]
@@ -15,9 +15,7 @@ use std::collections::BTreeSet;
 use uuid::{Builder, Uuid};
 
 /// The lowest feature level at which this release runs volumes and groups.
-pub const BASE_LEVEL: u32 = 10;
-/// Software of this level knows [`Command::Migrate`].
-const MIGRATION_LEVEL: u32 = 11;
+pub const BASE_LEVEL: u32 = 11;
 
 #[must_use]
 pub fn is_pending(db: &ClusterDb) -> bool {
@@ -25,12 +23,12 @@ pub fn is_pending(db: &ClusterDb) -> bool {
 }
 
 fn is_upgraded(node: &Node) -> bool {
-    node.feature_level >= MIGRATION_LEVEL
+    node.feature_level >= BASE_LEVEL
 }
 
 /// An older node that is not declared down may still run guests, and the migration would stop its csvd.
-fn blocks(node: &Node) -> bool {
-    !is_upgraded(node) && matches!(node.state, NodeState::Up | NodeState::Isolated)
+fn blocks(node: &Node, level: u32) -> bool {
+    node.feature_level < level && matches!(node.state, NodeState::Up | NodeState::Isolated)
 }
 
 /// Why the cluster cannot run yet, and the remedy.
@@ -53,18 +51,28 @@ pub fn plan(db: &ClusterDb, voters: &BTreeSet<VoterId>) -> Option<Command> {
     let is_ready =
         |voter: &&VoterId| voter.node().is_none_or(|id| db.nodes.get(&id).is_some_and(is_upgraded));
     let has_quorum = voters.iter().filter(is_ready).count() >= majority(voters.len());
-    (is_pending(db) && has_quorum && !db.nodes.values().any(blocks)).then_some(Command::Migrate)
+    let is_due = is_pending(db) && has_quorum && !db.nodes.values().any(|node| blocks(node, BASE_LEVEL));
+    // The previous release reports the same level as this one. It applies a raise alike, and stops at `MigrateTo`.
+    is_due.then(|| match db.nodes.values().all(is_upgraded) {
+        true => Command::RaiseFeatureLevel { level: BASE_LEVEL },
+        false => Command::MigrateTo { level: BASE_LEVEL },
+    })
 }
 
-pub(crate) fn apply(db: &mut ClusterDb, at_unix_ms: u64) -> Answer {
-    if !is_pending(db) {
+pub(crate) fn apply(db: &mut ClusterDb, at_unix_ms: u64, level: u32) -> Answer {
+    if !db.initialised() || db.feature_level >= level {
         return Ok(Applied::Unchanged);
     }
-    if let Some(node) = db.nodes.values().find(|node| blocks(node)) {
+    if let Some(node) = db.nodes.values().find(|node| blocks(node, level)) {
         let why = format!("{} runs an older release; stop its csvd, and upgrade it", node.name);
-        return Err(Refused::CannotRaise { to: MIGRATION_LEVEL, why });
+        return Err(Refused::CannotRaise { to: level, why });
     }
-    db.set_feature_level(at_unix_ms, MIGRATION_LEVEL)
+    db.set_feature_level(at_unix_ms, level)
+}
+
+/// Applies [`Command::Migrate`] as the release that submitted it did.
+pub(crate) fn replay_migration(db: &mut ClusterDb, at_unix_ms: u64) -> Answer {
+    if db.feature_level < 10 { apply(db, at_unix_ms, 11) } else { Ok(Applied::Unchanged) }
 }
 
 impl ClusterDb {

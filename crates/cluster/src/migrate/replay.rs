@@ -26,6 +26,12 @@ pub(crate) struct Rules {
     pub(crate) remembers_targets: bool,
     /// Resources have revisions, VMs have IDs, and a removed volume keeps its other names.
     pub(crate) has_identities: bool,
+    /// A stopping node takes no guests and waits for its peers, and a paused node may stand in as a volume's owner.
+    pub(crate) has_stops: bool,
+    /// SMB is encrypted by default, and a file server's passwords belong to its group.
+    pub(crate) has_group_passwords: bool,
+    /// There is room for more properties, and for longer names of checkpoints.
+    pub(crate) has_large_records: bool,
 }
 
 impl Rules {
@@ -41,13 +47,24 @@ impl Rules {
             admits_quarantined: level >= 9,
             remembers_targets: level >= 9,
             has_identities: level >= 10,
+            has_stops: level >= 11,
+            has_group_passwords: level >= 11,
+            has_large_records: level >= 11,
         }
     }
 
     /// The level that the command needed, if these rules refused it.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the list describes past releases, and never grows")]
     pub(crate) fn lacks(self, command: &Command) -> Option<u32> {
+        let needs_stops = |command: &Command| {
+            matches!(
+                command,
+                Command::NodeIdle { .. } | Command::NodesDismiss { .. } | Command::ClusterShutdown { .. }
+            )
+        };
         let needed = match command {
+            Command::Batch(batch) if batch.commands.iter().any(needs_stops) => 11,
+            _ if needs_stops(command) => 11,
             Command::Batch(_)
             | Command::VmIdentify { .. }
             | Command::VmRename { .. }

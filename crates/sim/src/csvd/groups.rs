@@ -6,7 +6,7 @@ mod migrations;
 use super::{Csvd, Machine};
 use crate::event::{Ctx, Input as Happens, Process, VolumeNo};
 use crate::host::{Entry, FromHost, Host, Kind, ToHost};
-use csv_cluster::db::{ClusterDb, Command, Group, GroupState, STOPS_LEVEL};
+use csv_cluster::db::{ClusterDb, Command, Group, GroupState};
 use csv_cluster::groups::leftovers::{Leftovers, Next, Step};
 use csv_cluster::groups::local::{Config, Effect, Input, LocalGroup, Now, Outcome};
 use csv_cluster::groups::paused::PausedGuests;
@@ -134,9 +134,7 @@ impl Groups {
                 Effect::Online { resource, call } => {
                     self.call(ctx, resource, Entry::Online, asker(call, false));
                 }
-                Effect::Offline { resource, call }
-                    if seen.db.feature_level >= STOPS_LEVEL && kind(seen, &resource) == Kind::Guest =>
-                {
+                Effect::Offline { resource, call } if kind(seen, &resource) == Kind::Guest => {
                     self.call(ctx, resource, Entry::ShutDown, asker(call, false));
                 }
                 Effect::Offline { resource, call } | Effect::Terminate { resource, call } => {

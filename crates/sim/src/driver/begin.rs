@@ -22,15 +22,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use uuid::Uuid;
 
-fn new_node(plan: &Plan, number: u32) -> NewNode {
+fn new_node(number: u32) -> NewNode {
     NewNode {
         name: format!("n{number}"),
         addr: std::net::Ipv4Addr::from(0x0a00_0000 + number).into(),
-        feature_level: if plan.stops {
-            csv_cluster::db::STOPS_LEVEL
-        } else {
-            csv_cluster::migrate::BASE_LEVEL
-        },
+        feature_level: csv_cluster::db::FEATURE_LEVEL,
         version: "1".into(),
         cert_sha256: String::new(),
     }
@@ -65,14 +61,14 @@ fn log(plan: &Plan) -> Vec<Rc<Entry>> {
         Command::Init(Box::new(Init {
             name: "sim".into(),
             id: Uuid::from_u128(7),
-            node: new_node(plan, 1),
+            node: new_node(1),
             secrets: Secrets::default(),
             settings,
         })),
         Command::TokenAdd { sha256: token.clone(), expires_unix_ms: u64::MAX, uses: 64 },
     ];
     for number in 2..=plan.nodes {
-        let (node, token_sha256) = (new_node(plan, number), token.clone());
+        let (node, token_sha256) = (new_node(number), token.clone());
         commands.push(Command::NodeAdd { node, token_sha256, expect_id: None });
     }
     if plan.witness {
@@ -164,7 +160,7 @@ impl Sim {
             slow_ms: vec![0; luns],
             witness: WitnessLun { disk: Disk::begin(log), ..WitnessLun::default() },
             ios: BTreeMap::new(),
-            oracle: Oracle::new(&vec![plan.loses_cache; luns]),
+            oracle: Oracle::new(&vec![plan.loses_cache; luns], plan.stops),
             broken: None,
             notes: VecDeque::new(),
             print: false,

@@ -64,6 +64,8 @@ pub struct Oracle {
     pub reads_while_fenced: u64,
     /// The highest generation under which the guest was booted.
     guest_generation: u64,
+    /// Their generations are unrelated.
+    has_several_guests: bool,
     pub guest_starts: u64,
     acknowledged: BTreeMap<usize, Proposal>,
 }
@@ -71,7 +73,7 @@ pub struct Oracle {
 impl Oracle {
     /// Nothing has happened.
     #[must_use]
-    pub fn new(loses_cache: &[bool]) -> Oracle {
+    pub fn new(loses_cache: &[bool], has_several_guests: bool) -> Oracle {
         Oracle {
             leaders: BTreeMap::new(),
             committed: Vec::new(),
@@ -83,6 +85,7 @@ impl Oracle {
             progress: BTreeMap::new(),
             reads_while_fenced: 0,
             guest_generation: 0,
+            has_several_guests,
             guest_starts: 0,
             acknowledged: BTreeMap::new(),
         }
@@ -109,9 +112,8 @@ impl Oracle {
                 self.guest_starts += 1;
                 Ok(())
             }
-            // Plans with stops have several guests, whose generations are unrelated.
             Observation::GuestResumed(generation)
-                if generation < self.guest_generation && self.db.feature_level < db::STOPS_LEVEL =>
+                if generation < self.guest_generation && !self.has_several_guests =>
             {
                 Err(format!("{} resumes a guest that was started elsewhere since", node.id))
             }

@@ -3,7 +3,7 @@
 use crate::snapshots::schedule::{IN_USE_KEY, Plan, load};
 use crate::{Backend, Result, names};
 use csv_api_client::model::{Problem, ProblemKind};
-use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL};
+use csv_cluster::db::{ClusterDb, Command};
 use csv_cluster::groups::manager::GroupView;
 use csv_cluster::groups::site_watch::{GUARD_KEY, WATCH_KEY, Watch, guard_key, guards, watch_key};
 use csv_file_helper::replication::Destination;
@@ -57,7 +57,7 @@ pub fn hosts(db: &ClusterDb) -> BTreeSet<String> {
 #[must_use]
 pub fn adding(db: &ClusterDb, host: &str, vm: Uuid, now_unix_ms: u64) -> Vec<Command> {
     let mut hosts = BTreeSet::from_iter(guards(db, vm));
-    if !hosts.insert(host.to_owned()) || db.feature_level < FLEET_LEVEL || db.vm_by_id(vm).is_none() {
+    if !hosts.insert(host.to_owned()) || db.vm_by_id(vm).is_none() {
         return Vec::new();
     }
     let watch = Watch { host: host.to_owned(), unix_ms: now_unix_ms, ..Watch::default() };
@@ -118,7 +118,6 @@ mod tests {
     #[test]
     fn a_guard_needs_no_schedule_and_ends_only_by_command_or_with_its_vm() {
         let mut bed = Bed::nodes(1);
-        bed.db.feature_level = FLEET_LEVEL;
         bed.machine("web", 1);
         let (id, b) = (bed.db.vm_id(&bed.db.resources["web"]), "b".to_owned());
         for host in ["b", "c", "b"] {

@@ -8,7 +8,7 @@ use super::{custody, guards};
 use crate::edits::is_wanted;
 use crate::snapshots::sets::{Part, tests::part};
 use csv_api_client::model::{FailoverAction, SiteFailover, SiteRoster, TakenVms};
-use csv_cluster::db::{Command, FLEET_LEVEL, Resource};
+use csv_cluster::db::{Command, Resource};
 use csv_cluster::groups::manager::GroupView;
 use csv_cluster::groups::site_watch::{self, Watch, watch_key};
 use csv_node_tools::testbed::Bed;
@@ -75,7 +75,7 @@ struct World {
 impl Site {
     fn new(number: u128) -> Site {
         let mut bed = Bed::nodes(1);
-        (bed.db.id, bed.db.feature_level) = (Uuid::from_u128(100 + number), FLEET_LEVEL);
+        bed.db.id = Uuid::from_u128(100 + number);
         let (up_since, disk, held) = (Some(bed.now), Data::new(), Data::new());
         Site {
             bed,

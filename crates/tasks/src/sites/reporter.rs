@@ -6,7 +6,7 @@ use super::{guards, map, roster};
 use crate::snapshots::schedule::IN_USE_KEY;
 use crate::{Backend, Result};
 use csv_api_client::model::{SiteRequest, SiteRoster, TakenVms};
-use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL};
+use csv_cluster::db::{ClusterDb, Command};
 use csv_cluster::groups::site_watch::{RENEW_EVERY_MS, Watch, watch_key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,11 +47,9 @@ pub fn run(
     loop {
         std::thread::sleep(POLL);
         let leads = node.property(IN_USE_KEY).is_some()
-            && node.status().is_ok_and(|status| {
-                status.cut_off.is_none()
-                    && status.leader.as_ref() == Some(&status.node)
-                    && status.feature_level >= FLEET_LEVEL
-            });
+            && node
+                .status()
+                .is_ok_and(|status| status.cut_off.is_none() && status.leader.as_ref() == Some(&status.node));
         let Some((db, view)) = leads.then(|| node.db().ok().zip(node.view().ok())).flatten() else {
             (attempts, known) = Default::default();
             continue;

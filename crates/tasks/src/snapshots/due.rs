@@ -6,7 +6,7 @@ use super::schedule::Plan;
 use crate::kinds::move_disk::MoveDisk;
 use crate::kinds::{Kind, back_up_vm, replicate, take_snapshot};
 use crate::{backups, names};
-use csv_cluster::db::{Claim, ClusterDb, NodeState, OWNERS_LEVEL, Operations};
+use csv_cluster::db::{Claim, ClusterDb, NodeState, Operations};
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -67,10 +67,7 @@ impl Work {
 impl Situation<'_> {
     /// The node that backs up each plan's VM. The VMs are dealt out in turn, and each failure moves one on.
     fn backup_nodes(&self) -> (impl Fn(&Plan) -> bool, usize) {
-        // A leader of an earlier release makes all backups itself.
-        let is_able = |node: &&csv_cluster::db::Node| {
-            node.state == NodeState::Up && self.db.feature_level >= OWNERS_LEVEL
-        };
+        let is_able = |node: &&csv_cluster::db::Node| node.state == NodeState::Up;
         let nodes = Vec::from_iter(self.db.nodes.values().filter(is_able).map(|node| node.id));
         let order = BTreeMap::from_iter(names::machines(self.db).map(|vm| self.db.vm_id(vm)).zip(0..));
         let (known, count) = (backups::targets(self.db), nodes.len().max(1));

@@ -9,7 +9,7 @@ use crate::worker::{COPY_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, Retention, Role, SnapshotOrigin};
-use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL, Refused};
+use csv_cluster::db::{ClusterDb, Command};
 use csv_file_helper::files::Operation;
 use csv_file_helper::replication::{Comparison, Link, LinkJob};
 use csv_types::snapshot::{Label, VmLabel, check_name};
@@ -53,7 +53,7 @@ pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
             "Fail it back, or reclaim it at the sending site, and replicate a new snapshot.",
         ));
     }
-    let label = Label {
+    Ok(Label {
         id,
         name,
         created_unix_ms,
@@ -64,12 +64,7 @@ pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
         owner,
         is_partial: partial,
         ..Label::default()
-    };
-    // A coordinator of an earlier release would not record which replicas belong together.
-    if is_one_of_several(&label) && db.feature_level < FLEET_LEVEL {
-        return Err(crate::refusal(Refused::FeatureLevel { needed: FLEET_LEVEL, level: db.feature_level }));
-    }
-    Ok(label)
+    })
 }
 
 /// The received snapshots of a volume, in the order of their arrival. Those of the VM in `of` that are on other volumes come first,

@@ -266,6 +266,7 @@ fn the_database_has_room_for_three_schedules_of_a_thousand_vms() {
     bed.ok(Command::Property { key: "one-more".into(), value: Some(String::new()) });
     bed.db.properties.insert(keys("h")[0].clone(), json!(hourly().definition).to_string());
     assert_eq!(super::alerts(&bed.db, 0), []);
-    bed.db.feature_level = 10;
+    let room = csv_cluster::db::PROPERTIES_MAX;
+    bed.db.properties.extend((9000..room).map(|number| (number.to_string(), String::new())));
     assert!(super::alerts(&bed.db, 0)[0].text.contains("too many properties"));
 }

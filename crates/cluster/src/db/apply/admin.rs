@@ -254,9 +254,8 @@ impl ClusterDb {
         self.secrets_are_out |=
             !self.rules().replaces_secrets && crate::migrate::Rules::of(to).replaces_secrets;
         // Until then it was off by default, and a stored value does not show who has chosen it.
-        let gets_owners = (self.feature_level + 1..=to).contains(&crate::db::OWNERS_LEVEL);
-        self.settings.smb_encrypt |= gets_owners;
-        if gets_owners {
+        if !self.rules().has_group_passwords && crate::migrate::Rules::of(to).has_group_passwords {
+            self.settings.smb_encrypt = true;
             self.move_passwords_to_groups();
         }
         self.feature_level = to;

@@ -1,7 +1,6 @@
 //! Commands about groups: what an administrator wants of them, and who has them.
 
 use super::super::ClusterDb;
-use super::super::STOPS_LEVEL;
 use super::super::command::Answer;
 use super::super::events::EventKind;
 use super::super::group::{
@@ -484,8 +483,8 @@ impl ClusterDb {
         let (to, cause) = (*to, *cause);
         let target = to.filter(|_| group.want_online);
         // Even a group of priority 0 runs again after its node was stopped.
-        let was_to_arrive = target.is_some()
-            || (cause == MoveCause::Drain && group.want_online && self.feature_level >= STOPS_LEVEL);
+        let was_to_arrive =
+            target.is_some() || (cause == MoveCause::Drain && group.want_online && self.rules().has_stops);
         let target = target.and_then(|to| Some((to, self.check_group_target(at, group, to).ok()?)));
         self.set_resources(at, name, ResourceState::Offline, "");
         let shown = self.node_name(node);
@@ -529,7 +528,7 @@ impl ClusterDb {
         // libvirt has ended the source of a guest that it has sent, so the way back would be another migration.
         let has_no_copy = self.resources.values().any(|of| of.group == name && of.kind == "LibvirtDomain");
         let takes_it = |node: &&super::super::Node| {
-            self.feature_level < STOPS_LEVEL && node.is_up()
+            !self.rules().has_stops && node.is_up()
                 || node.receives_guests()
                 || has_no_copy && node.is_up() && node.is_working()
         };

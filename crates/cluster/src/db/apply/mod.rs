@@ -53,8 +53,8 @@ impl ClusterDb {
     /// Not all nodes have software that knows it, or nobody has raised the level.
     pub fn check_level(&self, command: &Command) -> Result<(), Refused> {
         let level = self.feature_level;
-        let lacking = command.new_in_level().filter(|needed| *needed > level).or(self.rules().lacks(command));
-        lacking
+        self.rules()
+            .lacks(command)
             .filter(|_| self.initialised())
             .map_or(Ok(()), |needed| Err(Refused::FeatureLevel { needed, level }))
     }
@@ -96,7 +96,8 @@ impl ClusterDb {
             Command::QuorumSet { config } => self.quorum_set(at, config),
             Command::Setting { key, value } => self.setting(at, key, value),
             Command::RaiseFeatureLevel { level } => self.raise_feature_level(at, *level),
-            Command::Migrate => crate::migrate::apply(self, at),
+            Command::Migrate => crate::migrate::replay_migration(self, at),
+            Command::MigrateTo { level } => crate::migrate::apply(self, at, *level),
             Command::VolumeAdd { name, id, fs, preferred, label_epoch } => {
                 self.volume_add(at, name, (*id, fs, *label_epoch), preferred)
             }

@@ -30,7 +30,7 @@ impl ClusterDb {
         }
         // The log of an earlier release must replay with its default.
         let mut settings = Settings {
-            smb_encrypt: init.node.feature_level >= crate::db::OWNERS_LEVEL,
+            smb_encrypt: crate::migrate::Rules::of(level).has_group_passwords,
             ..Settings::default()
         };
         settings.set_all(&init.settings)?;

@@ -225,7 +225,7 @@ impl ClusterDb {
             Some(to)
                 if self.nodes.get(&to).is_some_and(|node| {
                     node.leaving || !node.takes_volumes() && !self.is_any_node_leaving()
-                }) && self.feature_level >= super::super::STOPS_LEVEL =>
+                }) && self.rules().has_stops =>
             {
                 let why = "it cannot be assigned a volume; choose a node that is Up";
                 return Err(Self::node_state(self.need_node(to)?, at, why));

@@ -1,5 +1,6 @@
 //! Records that the engine only keeps: properties, checkpoints, tokens, secrets, events.
 
+use super::super::PROPERTIES_MAX;
 use super::super::command::{Answer, Command, EVENTS_PER_COMMAND_MAX, Ownership};
 use super::super::events::{EventKind, NewEvent};
 use super::super::refused::Refused;
@@ -7,7 +8,6 @@ use super::super::{
     CHECKPOINT_BYTES_MAX, ClusterDb, Group, GroupPolicy, PROPERTY_BYTES_MAX, RECORDS_BYTES_MAX, RECORDS_MAX,
     SNAPSHOT_BYTES_MAX, Secrets, TOKENS_MAX, Token,
 };
-use super::super::{OWNERS_LEVEL, PROPERTIES_MAX};
 use super::resources::resource_bytes;
 use super::{At, NAME_BYTES_MAX, PROPERTY_NAME_BYTES_MAX, check_long_name, done, is_sha256, unchanged};
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ impl ClusterDb {
     /// False if no further property can be added.
     #[must_use]
     pub fn has_room_for_property(&self) -> bool {
-        self.properties.len() < if self.feature_level < OWNERS_LEVEL { RECORDS_MAX } else { PROPERTIES_MAX }
+        self.properties.len() < if self.rules().has_large_records { PROPERTIES_MAX } else { RECORDS_MAX }
     }
 
     pub(super) fn property(&mut self, key: &str, value: Option<&str>) -> Answer {
@@ -71,8 +71,7 @@ impl ClusterDb {
             self.need_group_owner(&of.group, of.generation, of.node)?;
         }
         // It has the name of a resource or group in it.
-        let bytes_max =
-            if self.feature_level < OWNERS_LEVEL { NAME_BYTES_MAX } else { PROPERTY_NAME_BYTES_MAX };
+        let bytes_max = if self.rules().has_large_records { PROPERTY_NAME_BYTES_MAX } else { NAME_BYTES_MAX };
         check_long_name("checkpoint", name, bytes_max)?;
         check_bytes("a checkpoint", value.len(), CHECKPOINT_BYTES_MAX)?;
         room(&self.checkpoints, name, "checkpoints")?;

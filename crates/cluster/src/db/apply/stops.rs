@@ -2,7 +2,7 @@
 
 use super::super::command::Answer;
 use super::super::events::EventKind;
-use super::super::{ClusterDb, Node, ResourceState, STOPS_LEVEL, StopStage};
+use super::super::{ClusterDb, Node, ResourceState, StopStage};
 use super::{At, done, unchanged};
 use csv_types::NodeId;
 
@@ -67,7 +67,7 @@ impl ClusterDb {
     /// Whether `node` may own a volume that no active node can take. Guests need their volumes more than a node needs to be left alone.
     #[must_use]
     pub fn may_stand_in(&self, node: &Node) -> bool {
-        self.feature_level >= STOPS_LEVEL
+        self.rules().has_stops
             && node.is_up()
             && node.stop_stage != StopStage::Dismissed
             && (self.is_any_node_leaving()

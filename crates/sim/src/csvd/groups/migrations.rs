@@ -1,7 +1,7 @@
 //! Live migrations, as in csvd's `migrate.rs` and `incoming.rs`. The memory itself moves when the handover is committed.
 
 use crate::event::Ctx;
-use csv_cluster::db::{ClusterDb, Command, Group, GroupState, MoveKind, Node, ResourceState, STOPS_LEVEL};
+use csv_cluster::db::{ClusterDb, Command, Group, GroupState, MoveKind, Node, ResourceState};
 use csv_types::NodeId;
 use std::collections::BTreeMap;
 
@@ -19,8 +19,7 @@ impl Migrations {
     /// Returns false if the group does not leave by a live migration.
     pub(super) fn begin(&mut self, ctx: &mut Ctx<'_>, db: &ClusterDb, group: &Group) -> bool {
         let mut resources = db.resources.values().filter(|of| of.group == group.name);
-        let is_live = db.feature_level >= STOPS_LEVEL
-            && matches!(group.state, GroupState::Releasing { to: Some(_), how: MoveKind::Live, .. })
+        let is_live = matches!(group.state, GroupState::Releasing { to: Some(_), how: MoveKind::Live, .. })
             && resources.all(|of| of.is_machine() && of.status.state == ResourceState::Online);
         if is_live
             && self.outgoing.get(&group.name).is_none_or(|(ordered, _)| *ordered != group.since_unix_ms)

@@ -11,7 +11,7 @@ use crate::snapshots::vm::Policies;
 use crate::{Result, Running, edits, names, paths, templates};
 use csv_api_client::model::{Problem, ProblemKind, ReturnedVm, RosterVm, SiteMap};
 use csv_api_client::text::rfc3339;
-use csv_cluster::db::{ClusterDb, Command, FLEET_LEVEL, GroupPolicy, ResourceChange};
+use csv_cluster::db::{ClusterDb, Command, GroupPolicy, ResourceChange};
 use csv_file_helper::backup::SavedFile;
 use csv_file_helper::files::{OwnFile, Staged};
 use csv_types::snapshot::{Key, Request};
@@ -21,7 +21,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// The default is what the previous release has done.
+/// The defaults describe a stored record of feature level 10.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Site {
@@ -98,7 +98,7 @@ impl RecoverVm {
                 "Start it, or remove it first to go back to the replica.",
             ));
         }
-        site.test_id = (mode == Mode::Isolated && db.feature_level >= FLEET_LEVEL).then(Uuid::new_v4);
+        site.test_id = (mode == Mode::Isolated).then(Uuid::new_v4);
         site.returned_set = existing.filter(|id| Origin::of(db, *id).is_none()).map(|_| site.set);
         let taken = rfc3339(set.label().created_unix_ms);
         site.loss =
