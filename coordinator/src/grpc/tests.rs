@@ -74,8 +74,6 @@ impl Served {
             volume: "vol".to_owned(),
             session: vec![5; 16].into(),
             last_epoch: 0,
-            replays_intents: true,
-            claims_guest_disks: true,
             delegates: true,
             history: None,
         };

@@ -46,11 +46,7 @@ impl Coordinator {
             unsynced_lost,
             fences_first: has_reservations,
             log_kept: self.log_kept,
-            reclaims_rights: true,
-            confirms_sizes: true,
-            delegates: true,
-            serves_data: true,
-            ..Welcome::default()
+            ..csv_proto::previous_release::welcome()
         };
         self.state.lock().connect(node, hello, outbox, volume)
     }

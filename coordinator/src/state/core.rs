@@ -203,7 +203,6 @@ impl Core {
         self.opens.is_only_handle(node, handle, file)
             && !self.opens.file(file).is_guest_disk
             && !self.phases.is_in_maintenance()
-            && self.sessions.iter().all(|(_, session)| session.delegates)
             && !self.is_leased(file, node)
             && self.layouts.table.grants(file).all(|(holder, ..)| holder == node)
             && self.delegations.grant(file, node, handle)

@@ -55,7 +55,6 @@ impl Core {
             self.sessions.attach(node, &hello.session, outbox, self.options.limits.replies_per_session_max);
         let grace = self.may_reclaim(node);
         if let Some(session) = self.sessions.get_mut(node) {
-            session.delegates = hello.delegates;
             // The first Welcome may have been lost, so a node that has not reclaimed must begin with that.
             let (resumed, redirect_token) = (session.has_reclaimed, session.token.clone().into());
             let welcome =

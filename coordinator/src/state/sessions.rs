@@ -44,8 +44,6 @@ pub(crate) struct Session {
     pub(crate) is_revoked: bool,
     /// Its node knows that the session is new, and has reclaimed what it held before.
     pub(crate) has_reclaimed: bool,
-    /// See [`csv_proto::Hello::delegates`].
-    pub(super) delegates: bool,
     pub(super) token: String,
     /// The only right that counts for I/O over SMB; see [`super::redirect`].
     pub(crate) redirect_right: u64,
@@ -105,7 +103,6 @@ impl SessionTable {
             renewed_at: Instant::now(),
             is_revoked: false,
             has_reclaimed: false,
-            delegates: false,
             token: hex::encode(rand::random::<[u8; 16]>()),
             redirect_right: 0,
             running: HashMap::new(),

@@ -89,8 +89,6 @@ impl Node {
             volume: "vol".to_owned(),
             session: session.to_vec().into(),
             last_epoch,
-            replays_intents: true,
-            claims_guest_disks: true,
             delegates: true,
             history: Some(csv_proto::CallHistory {
                 epoch: last_epoch,

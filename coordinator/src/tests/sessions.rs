@@ -73,8 +73,6 @@ fn hello_must_fit() {
             volume: "vol".to_owned(),
             session: vec![1; 16].into(),
             last_epoch: 0,
-            replays_intents: true,
-            claims_guest_disks: true,
             delegates: true,
             history: None,
         };

@@ -7,6 +7,7 @@
 
 pub mod callers;
 pub mod cluster;
+pub mod previous_release;
 mod xattr_bits;
 
 use csv_types::ByteRange;

@@ -56,11 +56,7 @@ impl VolumeClient {
             let delegate = layouts && self.delegations.needs_reclaim(open.file, handle);
             let op = proto::Open { reclaim: true, delegate, ..self.guests.request(handle, open) };
             let reply = self.gone_is_fine(self.chan.call_reclaim(Op::Open(op)))?;
-            // The previous release cannot keep other nodes away, but has let none change the file during its grace period.
-            if delegate
-                && self.lease.has_delegations()
-                && reply.as_ref().is_ok_and(|reply| reply.body.is_none())
-            {
+            if delegate && reply.as_ref().is_ok_and(|reply| reply.body.is_none()) {
                 self.chan.end_tenure();
             }
             if op.guest_disk {

@@ -35,11 +35,8 @@ impl VolumeClient {
             node: self.node.0,
             volume: self.volume.clone(),
             session: bytes::Bytes::copy_from_slice(self.session.name.as_bytes()),
-            last_epoch: 0,
-            replays_intents: true,
-            claims_guest_disks: true,
-            delegates: true,
             history: Some(self.chan.history()),
+            ..proto::previous_release::hello()
         }
     }
 

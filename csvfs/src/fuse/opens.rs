@@ -65,8 +65,7 @@ impl Meta {
 
     fn start_open(&self, who: Caller, inode: Arc<Inode>, OpenIn { flags, kill_suidgid }: OpenIn) {
         self.client.meta.opens(inode.nodeid);
-        let is_reader =
-            is_buffered_reader(flags) && flags & O_TRUNC == 0 && self.client.lease.has_delegations();
+        let is_reader = is_buffered_reader(flags) && flags & O_TRUNC == 0;
         let of_request = is_reader.then_some(who.request & !SENT_AGAIN | OF_REQUEST);
         let handle = self
             .client

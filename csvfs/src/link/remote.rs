@@ -132,7 +132,7 @@ async fn run(
     }
     let link = Arc::new(RemoteLink { out, client: client.clone() });
     client.welcomed(link, &welcome, hello_ms)?;
-    let has_port = way == ControlWay::Port && welcome.serves_data;
+    let has_port = way == ControlWay::Port;
     client.redirector.port.set_offer(if has_port { Offer::Port(ways.data_dial()) } else { Offer::Smb });
     let ended = tokio::select! {
         outcome = receive(client, &mut stream) => outcome.map(|()| Ended::Broken),

@@ -369,7 +369,6 @@ impl Delegations {
 
     fn is_usable(&self) -> bool {
         !self.is_stopped.load(Ordering::Acquire)
-            && self.lease.has_delegations()
             && self.lease.is_session_live()
             && self.modes.is_direct()
             && !self.chan.has_cancelled()

@@ -7,7 +7,6 @@ use crate::client::cache::meta::MetaCache;
 use crate::client::channel::Caller;
 use crate::client::layouts::LayoutClient;
 use crate::client::open::OpenFiles;
-use crate::client::state::lease::SessionLease;
 use crate::client::state::modes::Modes;
 use crate::client::state::{Base, Counts, count};
 use crate::events::Events;
@@ -29,7 +28,6 @@ const STOP_LIMIT: Duration = Duration::from_secs(1);
 pub(crate) struct Gatherer {
     pool: Pool,
     modes: Arc<Modes>,
-    lease: Arc<SessionLease>,
     counts: Arc<Counts>,
     events: Arc<Events>,
     restart_file: Arc<RestartFile>,
@@ -52,7 +50,6 @@ impl Gatherer {
         Arc::new(Gatherer {
             pool: Pool::new("gathered", THREADS_MAX),
             modes: base.modes.clone(),
-            lease: base.lease.clone(),
             counts: base.counts.clone(),
             events: base.events.clone(),
             restart_file: base.restart_file.clone(),
@@ -163,15 +160,6 @@ impl Gatherer {
         };
         let reply = self.layouts.change_data(caller, inode, Op::Write(write))?;
         count(&self.counts.control_writes, 1);
-        // The previous release ignores the attributes of a write.
-        let reply = match gathered.sets_attr && !self.lease.has_delegations() {
-            true => self.layouts.change_data(
-                caller,
-                inode,
-                Op::Setattr(proto::SetAttr { file, ..gathered.attr }),
-            )?,
-            false => reply,
-        };
         let mut io = inode.io.lock();
         io.known_size = offset + gathered.len;
         io.prealloc.wrote(offset + gathered.len);

@@ -10,7 +10,6 @@ use crate::client::cache::kernel::KernelCache;
 use crate::client::channel::{Caller, Channel, check};
 use crate::client::inode::{Inode, InodeTable};
 use crate::client::state::Base;
-use crate::client::state::lease::SessionLease;
 use csv_proto::{self as proto, call::Op};
 use csv_sys::pool::Pool;
 use csv_sys::proc::Process;
@@ -70,7 +69,6 @@ pub(crate) struct PageRights {
     entries: Mutex<HashMap<FileId, Entry>>,
     pool: Pool,
     chan: Arc<Channel>,
-    lease: Arc<SessionLease>,
     inodes: Arc<InodeTable>,
     files: Arc<OpenFiles>,
     kernel: Arc<KernelCache>,
@@ -108,7 +106,6 @@ impl PageRights {
             ),
             pool: Pool::new("page-rights", THREADS_MAX),
             chan: base.chan.clone(),
-            lease: base.lease.clone(),
             inodes: base.inodes.clone(),
             files: files.clone(),
             kernel: kernel.clone(),
@@ -117,9 +114,8 @@ impl PageRights {
     }
 
     /// Runs `read` when the kernel may have pages of the file. All handles share them, so this holds for read-only ones too.
-    /// A coordinator without delegations would never recall the right.
     pub(crate) fn admit(self: &Arc<Self>, inode: &Inode, read: Read<Start>) {
-        if !inode.may_be_mapped() || !self.lease.has_delegations() {
+        if !inode.may_be_mapped() {
             return (read.start)(Ok(Permit::default()));
         }
         self.step(inode.file, |right, is_locked| right.read(read, is_locked));

@@ -33,7 +33,6 @@ pub(crate) struct SessionLease {
     reclaiming: AtomicBool,
     /// What the last coordinator has promised; see [`SessionLease::is_fenced_first`].
     fenced_first: AtomicBool,
-    has_delegations: AtomicBool,
     /// This process has the file system mounted.
     is_coordinator: AtomicBool,
     standing: OnceLock<Standing>,
@@ -62,7 +61,6 @@ impl SessionLease {
             refused: false.into(),
             reclaiming: (reclaiming != 0).into(),
             fenced_first: false.into(),
-            has_delegations: true.into(),
             is_coordinator: false.into(),
             standing: OnceLock::new(),
         }
@@ -71,12 +69,6 @@ impl SessionLease {
     pub(crate) fn set_terms(&self, welcome: &csv_proto::Welcome) {
         self.lease_ms.store(welcome.lease_ms, Ordering::Release);
         self.fenced_first.store(welcome.fences_first, Ordering::Release);
-        self.has_delegations.store(welcome.delegates, Ordering::Release);
-    }
-
-    /// False while a node of the previous release coordinates.
-    pub(crate) fn has_delegations(&self) -> bool {
-        self.has_delegations.load(Ordering::Acquire)
     }
 
     pub(crate) fn set_reclaiming(&self, is_reclaiming: bool) {
