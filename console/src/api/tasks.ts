@@ -28,7 +28,7 @@ export async function followTask(first: Task, show: (task: Task) => void): Promi
   }
 }
 
-// Below feature level 10, only its own node knows a task. Any other node replies with 404 and takes over the wait.
+// Only its own node knows a task that was begun without quorum. Any other node replies with 404 and takes over the wait.
 async function poll(task: Task): Promise<Task> {
   try {
     return await request<Task>("GET", path`/v1/tasks/${task.id}`);

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::request::{Call, Done, Fail};
 use csv_proto::{Data, SnapshotCall, reply};
-use csv_types::snapshot::{Envelope, RefusalKind, Reply, Request, Selection};
+use csv_types::snapshot::{Envelope, RefusalKind, Reply, Request};
 use rustix::io::Errno;
 
 pub(crate) async fn serve(service: &Snapshots, call: &Call, op: SnapshotCall) -> Result<Done, Fail> {
@@ -54,7 +54,7 @@ async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
         caller.check_driver(super::drivers::PATIENT)?;
     }
     // A reservation would refuse what a node has gathered and acknowledged before.
-    let reserves = matches!(request, Request::Reserve { .. } | Request::Replace(_) | Request::Restore { .. });
+    let reserves = matches!(request, Request::Reserve { .. } | Request::Replace(_));
     let _undelegated = if reserves { Some(service.delegations.exclude_all(|_| true).await?) } else { None };
     match request {
         Request::Subvolumes { request } => return Subvolumes(service).serve(request).await,
@@ -70,12 +70,6 @@ async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
         Request::DeleteDamaged { name } => catalog.delete_damaged(&name).await?,
         Request::Reserve { selection, files } => restore::reserve(caller, selection.as_ref(), files).await?,
         Request::Replace(selection) => return restore::restore(caller, selection).await,
-        Request::Restore { key, paths } => {
-            return restore::restore(caller, Selection { key, paths, merges: true }).await;
-        }
-        Request::CheckRestore { key, paths } => {
-            restore::check(caller, &Selection { key, paths, merges: true }).await?
-        }
         Request::Clone { source, target } => return clone::clone(caller, &source, &target).await,
         Request::Finish(key) => return taking::finish(caller, &key).await,
         Request::List { after, prefix, with_check, .. } => {

@@ -57,7 +57,7 @@ pub(super) async fn reserve(
 }
 
 /// Fails if the restore would be refused now, so that the user does not learn that only after the cloning.
-pub(super) async fn check(caller: Caller<'_>, selection: &Selection) -> Result<()> {
+async fn check(caller: Caller<'_>, selection: &Selection) -> Result<()> {
     let reservations = Reservations(caller.service);
     let targets = targets_of(caller.service, selection)?;
     match caller.task {

@@ -87,7 +87,7 @@ async fn released(service: &Snapshots, job: &Job) {
 pub(super) struct Caller<'a> {
     pub(super) service: &'a Snapshots,
     pub(super) call: &'a Call,
-    /// Absent from an earlier release, which cannot poll.
+    /// Absent if the caller waits instead of polling.
     pub(super) job: Option<Uuid>,
     pub(super) task: Option<TaskRef>,
 }

@@ -4,7 +4,6 @@ use super::rig::*;
 use super::sharing::*;
 use csv_proto::Access;
 use csv_types::ByteRange;
-use csv_types::snapshot::Request;
 use std::collections::BTreeSet;
 
 const UNIT: u64 = 128 << 10;
@@ -41,7 +40,7 @@ fn a_restored_file_that_knows_one_of_its_snapshots_copies_a_block_once() {
         let mut data = image(&b, "f", MIB).1;
         let [_, key] = ["s", "t"].map(|name| snapshot(&b, name, &["f"]));
         b.ok(b.unlink("f"));
-        ask(&b, &Request::Restore { key, paths: Vec::new() }).unwrap();
+        ask(&b, &super::sharing::merging(key)).unwrap();
         write_directly(rig, &b, (at(rig, "f"), &mut data), BLOCK, 0xee);
         assert_eq!(space(rig, &["f", ".snapshots/s/f", ".snapshots/t/f"]), MIB + UNIT);
         assert_eq!(space(rig, &[".snapshots/s/f", ".snapshots/t/f"]), MIB, "a diff stays empty");

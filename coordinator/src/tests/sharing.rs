@@ -26,6 +26,11 @@ pub(super) fn decode(reply: csv_proto::Reply) -> Result<Reply, Refusal> {
     if let Reply::Refused(refusal) = reply { Err(refusal) } else { Ok(reply) }
 }
 
+/// Restores all files of a snapshot, and keeps newer ones.
+pub(super) fn merging(key: Key) -> Request {
+    Request::Replace(csv_types::snapshot::Selection { key, paths: Vec::new(), merges: true })
+}
+
 pub(super) fn ask(node: &Node, request: &Request) -> Result<Reply, Refusal> {
     decode(node.call(op(request)))
 }
@@ -405,7 +410,7 @@ fn random_step(rig: &Rig, b: &Node, model: &mut Model, rng: &mut impl Rng, step:
             return model.push((format!(".snapshots/s{step}/{path}"), Some(key), data));
         }
         (1 | 2, Some(key)) => {
-            ask(b, &Request::Restore { key, paths: Vec::new() }).unwrap();
+            ask(b, &merging(key)).unwrap();
             let restored = path.rsplit('/').next().unwrap();
             model.retain(|(other, ..)| other != restored);
             return model.push((restored.into(), None, data));

@@ -47,7 +47,7 @@ fn a_restore_and_a_clone_report_progress_and_survive_a_move() {
     on_xfs(|rig| {
         let b = rig.node(N2);
         let (file, data) = image(&b, "f", MIB);
-        let restore = Request::Restore { key: snapshot(&b, "s", &["f"]), paths: Vec::new() };
+        let restore = merging(snapshot(&b, "s", &["f"]));
         let clone = Request::Clone { source: ".snapshots/s/f".into(), target: "g".into() };
         b.write(file, 0, vec![0xee; 10]);
         let _suspended = rig.co().parts.turns.suspend();
@@ -70,7 +70,7 @@ fn a_restore_names_the_snapshot_that_is_in_its_way() {
     on_xfs(|rig| {
         let b = rig.node(N2);
         image(&b, "f", MIB);
-        let restore = Request::Restore { key: snapshot(&b, "old", &["f"]), paths: Vec::new() };
+        let restore = merging(snapshot(&b, "old", &["f"]));
         let (suspended, (key, request)) = (rig.co().parts.turns.suspend(), begin("new", &["f"], false));
         ask(&b, &request).unwrap();
         let refusal = ask(&b, &restore).unwrap_err();
@@ -86,7 +86,7 @@ fn a_restore_notices_a_snapshot_that_is_still_paused() {
     on_xfs(|rig| {
         let b = rig.node(N2);
         let file = image(&b, "f", MIB).0;
-        let restore = Request::Restore { key: snapshot(&b, "old", &["f"]), paths: Vec::new() };
+        let restore = merging(snapshot(&b, "old", &["f"]));
         let (_suspended, (key, request)) = (rig.co().parts.turns.suspend(), begin("new", &["f"], true));
         ask(&b, &request).unwrap();
         let lock = rig.lock_of(file);
@@ -204,7 +204,7 @@ fn a_fragmented_file_is_freed_in_steps_across_a_move() {
         let (replaced, data) = (aged(rig, &b, "f"), contents(rig, "f"));
         let key = snapshot(&b, "s", &["f"]);
         clone(&b, "f", "kept").unwrap();
-        ask(&b, &Request::Restore { key: key.clone(), paths: Vec::new() }).unwrap();
+        ask(&b, &merging(key.clone())).unwrap();
         wait_until(|| !rig.co().fs().orphans().contains(replaced));
         let (files, _suspended) = ([at(rig, "f"), at(rig, ".snapshots/s/f")], rig.co().parts.turns.suspend());
         b.ok(b.unlink("f"));

@@ -185,7 +185,7 @@ fn a_restore_replaces_closed_files_only_and_runs_once() {
         write_directly(rig, &b, (file, &mut data), 0, 0xee);
         b.ok(b.unlink("g"));
         b.ok(Op::Open(Open { file: Some(file.into()), handle: 9, ..Open::default() }));
-        let restore = op(&Request::Restore { key, paths: Vec::new() });
+        let restore = op(&merging(key));
         assert_eq!(decode(b.call(restore.clone())).unwrap_err().kind, RefusalKind::Conflict);
         assert!(contents(rig, "f") == data && b.call(b.lookup("g")).errno == ENOENT);
         b.ok(Op::Close(csv_proto::Close { handle: 9, file: Some(file.into()) }));
@@ -254,10 +254,10 @@ fn a_damaged_record_is_reported_and_affects_only_its_own_snapshot() {
         assert_eq!(damaged, ["b", "c", "d"]);
 
         b.ok(b.unlink("f"));
-        let refusal = ask(&b, &Request::Restore { key: garbled.clone(), paths: Vec::new() }).unwrap_err();
+        let refusal = ask(&b, &merging(garbled.clone())).unwrap_err();
         assert!(refusal.message.contains("csvctl snapshot delete b"), "{refusal}");
         assert_eq!(ask(&b, &Request::Delete(garbled)).unwrap_err().kind, RefusalKind::Invalid);
-        ask(&b, &Request::Restore { key: intact, paths: Vec::new() }).unwrap();
+        ask(&b, &merging(intact)).unwrap();
         assert!(contents(rig, "f") == data);
 
         for name in ["a", "b", "c", "d", "missing", ".."] {

@@ -38,7 +38,7 @@ fn every_file_of_a_subvolume_has_its_project_and_no_other_file_has() {
         clone(&b, "f", "A/f").and(clone(&b, "A", "B/tree")).and(clone(&b, "A/f", "g")).unwrap();
         rig.co().fs().names().symlink(at(rig, "A"), b"link", b"f").unwrap();
         let key = snapshot(&b, "s", &[""]);
-        ask(&b, &snapshot::Request::Restore { key, paths: Vec::new() }).unwrap();
+        ask(&b, &super::sharing::merging(key)).unwrap();
         drop(b);
         power_cut(rig);
         for (path, project) in [("f", 0), ("g", 0), ("A/f", 1), ("B/tree/f", 2), (".snapshots/s/A/f", 0)] {

@@ -81,12 +81,7 @@ pub(crate) fn allocate(file: &File, bytes: u64, show: impl Fn(u8) -> io::Result<
         show(u8::try_from(u128::from(start) * 100 / u128::from(bytes)).unwrap_or(100))?;
         let range = ByteRange::new(start, bytes.min(start + ranges::BYTES_MAX));
         match ranges::change(file, Change::Fill, [range]) {
-            Err(error)
-                if matches!(
-                    Errno::from_io_error(&error),
-                    Some(Errno::NOTTY | Errno::NOSYS | Errno::OPNOTSUPP)
-                ) =>
-            {
+            Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOTTY | Errno::OPNOTSUPP)) => {
                 write_zeros(file, range)?;
             }
             other => other?,

@@ -35,7 +35,7 @@ const CHANGES: [Change; 3] = [Change::Fill, Change::Announce, Change::Discard];
 /// Changes ascending, disjoint ranges of whole blocks inside a file.
 ///
 /// # Errors
-/// ENOTTY if the file is on no volume, and ENOSYS if its coordinator runs the previous release. Some ranges may have been changed.
+/// ENOTTY if the file is on no volume. Some ranges may have been changed.
 pub fn change(file: &File, change: Change, ranges: impl IntoIterator<Item = ByteRange>) -> io::Result<()> {
     let parts = |range: ByteRange| {
         let starts = std::iter::successors(Some(range.start), |start| start.checked_add(BYTES_MAX));

@@ -49,7 +49,7 @@ impl Effects {
     }
 
     pub(crate) fn volume(&self, node: &dyn Backend, request: &Request) -> Result<Answer> {
-        use snapshot::Request::{CheckRestore, Compare, Files, List, Space, Subvolumes, Usage};
+        use snapshot::Request::{Compare, Files, List, Space, Subvolumes, Usage};
         let is_query = matches!(
             request,
             Request::State { .. }
@@ -61,7 +61,6 @@ impl Effects {
                         | Space { .. }
                         | Files { .. }
                         | Compare { .. }
-                        | CheckRestore { .. }
                         | Subvolumes { request: subvolume::Request::List },
                     ..
                 }

@@ -206,7 +206,7 @@ impl Label {
     }
 }
 
-/// What csvfs sends to the coordinator. Earlier releases read it as a plain [`Request`].
+/// What csvfs sends to the coordinator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
     /// What to do.
@@ -286,7 +286,8 @@ pub enum Request {
     List {
         /// The last name of the previous page.
         after: Option<String>,
-        /// Always false. A coordinator of release 3e6d0e9f requires the field.
+        /// Always false. A coordinator of release f544aae6 requires the field.
+        #[serde(default)]
         with_usage: bool,
         /// Selects the names that start with this.
         #[serde(default)]
@@ -328,20 +329,6 @@ pub enum Request {
     },
     /// Replaces files with their versions in a snapshot.
     Replace(Selection),
-    /// `Replace` with a merge, as the previous release sends it.
-    Restore {
-        /// The snapshot.
-        key: Key,
-        /// What to restore; everything if empty.
-        paths: Vec<String>,
-    },
-    /// Fails if `Restore` would be refused now. Only the previous release sends it.
-    CheckRestore {
-        /// The snapshot.
-        key: Key,
-        /// As for `Restore`.
-        paths: Vec<String>,
-    },
     /// Clones a file or directory, as it is at one instant, to a path that does not exist.
     Clone {
         /// What to clone.
@@ -358,7 +345,7 @@ pub enum Request {
     },
     /// Returns a page of the ranges in which two files of snapshots may differ.
     Compare {
-        /// If absent, `new` is compared with an empty file. It may be outside a snapshot, which earlier releases refuse.
+        /// If absent, `new` is compared with an empty file. It may be outside a snapshot.
         old: Option<String>,
         /// Only ranges inside this file are returned.
         new: String,

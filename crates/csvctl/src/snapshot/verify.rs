@@ -40,7 +40,7 @@ pub(crate) struct CompareArgs {
     /// Its volume.
     #[arg(long)]
     volume: String,
-    /// Include owners, modes and extended attributes. The previous release compares only contents.
+    /// Include owners, modes and extended attributes.
     #[arg(long)]
     attributes: bool,
     /// Limit the rate, in MiB/s.

@@ -34,7 +34,7 @@ pub struct BackUpVm {
     place: Option<Place>,
     /// Those that hold the snapshot.
     volumes: Vec<String>,
-    /// Absent from a record of the previous release, whose backup then prunes nothing.
+    /// Absent from a stored record of feature level 10, whose backup then prunes nothing.
     #[serde(default)]
     owner: Option<Owner>,
     #[serde(default)]

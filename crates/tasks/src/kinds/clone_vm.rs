@@ -35,7 +35,7 @@ pub struct CloneVm {
     /// Each with the path of its source on its volume, by the path in the original's configuration.
     files: BTreeMap<String, (String, Staged)>,
     renames: Renames,
-    /// With the keys of `files`. The previous release clones only within a volume.
+    /// With the keys of `files`. Empty in a stored record of feature level 10, which clones within a volume.
     #[serde(default)]
     source_volumes: BTreeMap<String, String>,
     /// The copy is a template.

@@ -35,7 +35,8 @@ pub struct MoveDisk {
     is_live: bool,
     plan: Option<Plan>,
     files: Vec<Claim>,
-    /// Always false. The previous release needs the field to adopt the move.
+    /// Always false. Release f544aae6 needs the field to adopt the move.
+    #[serde(default)]
     is_announced: bool,
     /// The longer of the guest's two pauses.
     pause_ms: Option<f64>,

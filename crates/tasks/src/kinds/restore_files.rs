@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 /// Files that their coordinators put back at the paths that they have in a snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct InPlace {
-    /// The previous release would merge, so it must not be able to read the record.
+    /// Stored records of feature level 10 have the other name.
     #[serde(rename = "snapshot", alias = "key")]
     pub(super) key: Key,
     /// By volume.
@@ -54,7 +54,7 @@ impl InPlace {
     /// A repetition restores every volume again. Nothing was written meanwhile, because the files are reserved. `way_back` undoes
     /// what has been replaced.
     pub(super) fn replace(&self, task: &Running, way_back: Option<&UndoSnapshot>) -> Result<Flow> {
-        // The previous release has reserved and kept nothing.
+        // A task that was begun at feature level 10 has reserved and kept nothing.
         if way_back.is_none() {
             undo::reserve(task, self.selections(), [].iter())?;
         }

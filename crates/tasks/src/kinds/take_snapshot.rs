@@ -139,16 +139,7 @@ fn take(task: &Running, plan: &Plan, slot: u64, unfrozen: &mut Option<String>) -
         }
         None => sets::take(task, &wanted, &by_volume(task, &db, &spec.paths)?, &mut (), &report)?,
     };
-    let Some(part) = parts.iter().find(|part| part.label().owner.is_none() && plan.definition.id.is_some())
-    else {
-        return Ok(parts);
-    };
-    sets::delete(task, &parts)?;
-    let detail = format!(
-        "the coordinator of {} runs an earlier release; run `csvctl volume renew` on every node",
-        part.volume
-    );
-    Err(Problem::conflict(detail))
+    Ok(parts)
 }
 
 /// Proxmox VE cannot be kept from moving a disk meanwhile, so the snapshot counts only if the guests still have the same files.

@@ -138,7 +138,7 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Queries one volume, or all, for the names that start with `prefix`. An earlier release also returns the others.
+    /// Queries one volume, or all, for the names that start with `prefix`.
     pub fn read(
         node: &dyn Backend,
         db: &ClusterDb,
@@ -470,10 +470,7 @@ impl<'a> Attempt<'a> {
 
     fn discard(&self) {
         for store in &self.begun {
-            // The first deletion stops the work. An earlier release continues and publishes it, so that is awaited.
-            let delete = || store.ask(Request::Delete(self.key.clone()));
-            let deleted =
-                delete().and_then(|reply| store.finish(&self.key, &drop).map_or(Ok(reply), |_| delete()));
+            let deleted = store.ask(Request::Delete(self.key.clone()));
             // The next driver of a task removes what this one has left.
             if let (Err(failure), Ok(())) =
                 (deleted, self.node.running().map_or(Ok(()), Running::check_driver))

@@ -34,7 +34,7 @@ struct Incoming {
     listen: IpAddr,
     #[serde(default = "yes")]
     tls: bool,
-    /// Ignored: TLS always uses a key that is made for this migration. The previous release needs the argument.
+    /// Ignored: TLS always uses a key that is made for this migration. Release f544aae6 sends the argument.
     #[serde(default, rename = "with_key")]
     _with_key: bool,
     hardware: Hardware,

@@ -32,7 +32,7 @@ impl Handovers {
         })
     }
 
-    /// Runs `done` when the lock that `reply` grants may be used. It does not block. A coordinator of the previous release reports no
+    /// Runs `done` when the lock that `reply` grants may be used. It does not block. A coordinator of release f544aae6 reports no
     /// handovers, so each of its grants counts as one.
     pub(crate) fn granted(
         self: &Arc<Self>,

@@ -55,7 +55,7 @@ impl Through {
 #[derive(Debug, Default)]
 struct Owned {
     pieces: Pieces,
-    /// By number. There are no gaps, because the previous release relies on that after a downgrade.
+    /// By number. There are no gaps, because release f544aae6 relies on that after a downgrade.
     records: Vec<Piece>,
     /// The number of each piece's record, by its first byte.
     numbers: BTreeMap<u64, usize>,
