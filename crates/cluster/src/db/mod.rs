@@ -26,6 +26,7 @@ pub mod key;
 pub mod node;
 pub mod operation;
 pub mod quorum_config;
+pub mod record;
 pub mod redact;
 pub mod refused;
 pub mod resource;
