@@ -12,17 +12,18 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Credential, NewToken, Problem, Role, Session, SignIn, Token};
 use csv_api_client::web::PasswordCheck;
-use csv_cluster::db::{ClusterDb, Command};
+use csv_cluster::db::ClusterDb;
+use csv_cluster::db::record::Table;
 use parking_lot::Mutex;
 use ring::{digest, hmac};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-/// Properties of the cluster that begin so are tokens.
-const TOKEN_KEY: &str = "secret.token.";
-/// Each node has a property that begins so, with the sessions that were signed out there.
-const ENDED_KEY: &str = "secret.ended.";
+/// By their names.
+pub(crate) const TOKENS: Table<Kept> = Table::new("secret.token.");
+/// By the name of a node: the sessions that were signed out there.
+pub(crate) const ENDED: Table<Ended> = Table::new("secret.ended.");
 /// By this a token is told from a session, also by those who look for secrets that have leaked.
 const TOKEN_PREFIX: &str = "csvfs_";
 const TOKENS_MAX: usize = 256;
@@ -50,7 +51,7 @@ struct Signed {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Kept {
+pub(crate) struct Kept {
     token: Token,
     sha256: String,
 }
@@ -177,9 +178,9 @@ impl Access {
     }
 
     fn end(&self, node: &dyn Backend, id: &str, expires_unix_ms: u64) -> Result<bool> {
-        let own = format!("{ENDED_KEY}{}", node.config().node);
+        let own = ENDED.key(&node.config().node);
         let mut ended = self.ended.lock();
-        ended.extend(node.load::<Ended>(&own).unwrap_or_default());
+        ended.extend(node.load(&own).unwrap_or_default());
         ended.retain(|_, expires_unix_ms| *expires_unix_ms > unix_ms());
         if ended.len() >= ENDED_MAX {
             return Err(Problem::new(
@@ -289,19 +290,15 @@ fn verified(key: &hmac::Key, bearer: &str) -> Option<Signed> {
 }
 
 fn has_ended(db: &ClusterDb, session: &str) -> bool {
-    values(db, ENDED_KEY).any(|ids| ids.contains(session))
+    ENDED.ids(db).any(|node| db.properties[ENDED.key(node).name()].contains(session))
 }
 
 fn role_of(settings: &Settings, groups: &[String]) -> Option<Role> {
     groups.iter().filter_map(|group| settings.roles.get(group)).copied().max()
 }
 
-fn values<'a>(db: &'a ClusterDb, prefix: &'a str) -> impl Iterator<Item = &'a String> {
-    db.properties_with(prefix).map(|(_, value)| value)
-}
-
 fn kept_tokens(db: &ClusterDb) -> impl Iterator<Item = Kept> {
-    values(db, TOKEN_KEY).filter_map(|value| serde_json::from_str(value).ok())
+    TOKENS.all(db).into_iter().map(|(_, kept)| kept)
 }
 
 fn hash(token: &str) -> String {
@@ -337,7 +334,7 @@ pub(crate) fn make_token(
             "Revoke one first.",
         ));
     }
-    let (secret, key) = (format!("{TOKEN_PREFIX}{}", new_secret()?), format!("{TOKEN_KEY}{name}"));
+    let (secret, key) = (format!("{TOKEN_PREFIX}{}", new_secret()?), TOKENS.key(&name));
     let token = Token { name, role, expires_unix_ms: unix_ms() + u64::from(valid_days) * DAY_MS };
     node.store(&key, &Kept { token, sha256: hash(&secret) })?;
     Ok(Credential { token: secret })
@@ -345,7 +342,7 @@ pub(crate) fn make_token(
 
 pub(crate) fn revoke_token(node: &dyn Backend, name: &str) -> Result<bool> {
     node.fresh_db()?;
-    node.order(Command::Property { key: format!("{TOKEN_KEY}{name}"), value: None })
+    node.order(TOKENS.key(name).remove())
 }
 
 #[cfg(test)]

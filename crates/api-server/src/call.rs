@@ -11,6 +11,7 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{
     Change, Notifications, Precondition, Problem, Role, Session, Validation, WatchOption,
 };
+use csv_cluster::db::record::Key;
 use csv_cluster::db::{Batch, ClusterDb, Command, Refused};
 use csv_node_tools::request;
 use csv_tasks::Running;
@@ -34,13 +35,12 @@ pub(crate) struct Api {
     pub(crate) validation: Mutex<Validation>,
 }
 
-/// The property that holds [`Notifications`].
-pub(crate) const NOTIFICATIONS_KEY: &str = "secret.notifications";
+pub(crate) const NOTIFICATIONS: Key<Notifications> = Key::new("secret.notifications");
 const REDIRECTED_AFTER_S: u32 = 300;
 
 impl Api {
     pub(crate) fn notifications(&self) -> Notifications {
-        self.node.load(NOTIFICATIONS_KEY).unwrap_or_default()
+        self.node.load(&NOTIFICATIONS).unwrap_or_default()
     }
 
     /// The status of each running guest that has replied.
@@ -62,6 +62,7 @@ impl Api {
             rows: self.monitor.rows(&self.node, &db),
             tasks: self.node.operations(&db),
             image_alerts: self.images.alerts(&db, &self.node.config().mount_dir, guest_status),
+            record_alerts: crate::records::alerts(&*self.node, &db),
             guests: self.guest_statuses(&db, Freshness::Cached),
             db,
             certificate_ends_unix_ms: crate::certificate::ends_unix_ms(&web.certificate)

@@ -3,9 +3,9 @@
 //! Each node records its CPU models and machine types in the database, so that one that is down counts too.
 
 use crate::call::Api;
+use csv_cluster::db::record::Key;
 use csv_cluster::db::{ClusterDb, Resource};
-use csv_cluster::groups::fit::recorded;
-use csv_cluster::groups::fit::{cpu_models_key as key, machine_types_key as types_key};
+use csv_cluster::groups::fit::{CPU_MODELS, MACHINE_TYPES};
 use csv_vm::qemu::{GENERATION_ID, HOTPLUG, TABLET, VHOST_NET, cpu, machine_type};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,8 +23,8 @@ pub(crate) fn record_hardware(api: &Api) -> ! {
         let (qemu, probed) = (csv_vm::qemu::installed_version(), Instant::now());
         let (models, types) = (cpu::usable_models(), machine_type::available());
         // A node without KVM has no record of models.
-        while !record(api, &key(node), Some(&models).filter(|models| !models.is_empty()))
-            || types.is_some() && !record(api, &types_key(node), types.as_ref())
+        while !record(api, &CPU_MODELS.key(node), Some(&models).filter(|models| !models.is_empty()))
+            || types.is_some() && !record(api, &MACHINE_TYPES.key(node), types.as_ref())
         {
             std::thread::sleep(RETRY);
         }
@@ -37,9 +37,8 @@ pub(crate) fn record_hardware(api: &Api) -> ! {
 }
 
 /// Returns false if it must be repeated.
-fn record(api: &Api, key: &str, names: Option<&BTreeSet<String>>) -> bool {
-    let known: Option<BTreeSet<String>> = api.node.load(key);
-    known.as_ref() == names || api.node.store(key, &names).is_ok()
+fn record(api: &Api, key: &Key<Option<BTreeSet<String>>>, names: Option<&BTreeSet<String>>) -> bool {
+    api.node.load(key).flatten().as_ref() == names || api.node.store(key, &names.cloned()).is_ok()
 }
 
 /// Names the nodes whose QEMU lacks the machine type of a VM. That is no error, because they may be about to be upgraded.
@@ -49,7 +48,11 @@ pub(crate) fn type_warning(db: &ClusterDb, vm: &Resource) -> Option<String> {
         return None;
     }
     let lacks = |node: &&str| {
-        recorded(db, &types_key(node)).is_some_and(|types| !types.is_empty() && !types.contains(&machine))
+        MACHINE_TYPES
+            .key(node)
+            .get(db)
+            .flatten()
+            .is_some_and(|types| !types.is_empty() && !types.contains(&machine))
     };
     let nodes = Vec::from_iter(db.nodes.values().map(|node| &*node.name).filter(lacks));
     (!nodes.is_empty()).then(|| {
@@ -68,8 +71,10 @@ pub(crate) fn with_reports<D: std::ops::Deref<Target = ClusterDb>, E>(
     let began = Instant::now();
     loop {
         let db = read()?;
-        let is_missing =
-            db.nodes.values().any(|node| node.is_up() && recorded(&db, &types_key(&node.name)).is_none());
+        let is_missing = db
+            .nodes
+            .values()
+            .any(|node| node.is_up() && MACHINE_TYPES.key(&node.name).get(&db).flatten().is_none());
         if !is_missing || began.elapsed() >= REPORT_LIMIT {
             return Ok(db);
         }
@@ -80,7 +85,7 @@ pub(crate) fn with_reports<D: std::ops::Deref<Target = ClusterDb>, E>(
 /// The type that all nodes have, or why that is not known.
 fn common_type(db: &ClusterDb) -> Result<Option<String>, String> {
     let types = |node: &csv_cluster::db::Node| {
-        recorded(db, &types_key(&node.name)).ok_or_else(|| {
+        MACHINE_TYPES.key(&node.name).get(db).flatten().ok_or_else(|| {
             format!(
                 "the VM has no versioned machine type, because {} has not reported its QEMU; choose one with `csvctl vm set --set machine=TYPE`",
                 node.name
@@ -98,7 +103,7 @@ pub(crate) fn add_defaults(db: &ClusterDb, properties: &mut BTreeMap<String, Opt
     let is_emulated =
         given("accelerator").and_then(Option::as_deref).is_some_and(|name| name.eq_ignore_ascii_case("tcg"));
     // A node without KVM emulates, and QEMU's emulation lacks features of every server model.
-    let models = |node: &csv_cluster::db::Node| recorded(db, &key(&node.name));
+    let models = |node: &csv_cluster::db::Node| CPU_MODELS.key(&node.name).get(db).flatten();
     let nodes: Option<Vec<BTreeSet<String>>> = db.nodes.values().map(models).collect();
     let cpu = nodes.filter(|_| !is_emulated).and_then(|nodes| cpu::best_common(&nodes));
     let unknown =
@@ -142,10 +147,10 @@ mod tests {
             assert!(properties.contains_key(HOTPLUG));
             properties.remove("cpu").flatten()
         };
-        db.properties.insert(key("n1"), r#"["Haswell-v4","Broadwell-v4"]"#.into());
+        db.properties.insert("cpu-models.n1".into(), r#"["Haswell-v4","Broadwell-v4"]"#.into());
         assert_eq!(cpu(&db, &[]), None, "n2 has no KVM");
         assert!(add_defaults(&db, &mut BTreeMap::new())[0].contains("not found on n2"));
-        db.properties.insert(key("n2"), r#"["Haswell-v4"]"#.into());
+        db.properties.insert("cpu-models.n2".into(), r#"["Haswell-v4"]"#.into());
         assert_eq!(cpu(&db, &[]).unwrap(), "Haswell-v4,enforce");
         assert_eq!((cpu(&db, &[("Accelerator", "TCG")]), cpu(&db, &[("CPU", "host")])), (None, None));
     }
@@ -153,9 +158,9 @@ mod tests {
     #[test]
     fn a_machine_type_that_a_node_lacks_is_named() {
         let mut db = Bed::nodes(3).db;
-        db.properties.insert(types_key("n1"), r#"["pc-q35-7.2","pc-q35-10.0"]"#.into());
-        db.properties.insert(types_key("n2"), r#"["pc-q35-7.2"]"#.into());
-        db.properties.insert(types_key("n3"), "[]".into());
+        db.properties.insert("machine-types.n1".into(), r#"["pc-q35-7.2","pc-q35-10.0"]"#.into());
+        db.properties.insert("machine-types.n2".into(), r#"["pc-q35-7.2"]"#.into());
+        db.properties.insert("machine-types.n3".into(), "[]".into());
         let warning = |machine: &str| {
             type_warning(
                 &db,
@@ -169,11 +174,11 @@ mod tests {
     #[test]
     fn a_new_vm_gets_the_machine_type_that_all_nodes_have_recorded() {
         let mut db = Bed::nodes(2).db;
-        db.properties.insert(types_key("n1"), r#"["pc-q35-7.2","pc-q35-10.0"]"#.into());
+        db.properties.insert("machine-types.n1".into(), r#"["pc-q35-7.2","pc-q35-10.0"]"#.into());
         let mut properties = BTreeMap::new();
         assert!(add_defaults(&db, &mut properties)[0].contains("n2 has not reported"));
         assert!(properties.contains_key(GENERATION_ID) && !properties.contains_key("machine"));
-        db.properties.insert(types_key("n2"), r#"["pc-q35-7.2"]"#.into());
+        db.properties.insert("machine-types.n2".into(), r#"["pc-q35-7.2"]"#.into());
         assert_eq!(add_defaults(&db, &mut properties), Vec::<String>::new());
         assert_eq!(properties["machine"].as_deref(), Some("pc-q35-7.2"));
     }

@@ -6,10 +6,13 @@ use crate::{Result, programs};
 use csv_api_client::model::{Alert, Notice, Notifications};
 use csv_api_client::text::word;
 use csv_api_client::web::Job;
+use csv_cluster::db::record::Table;
 use csv_types::input::one_line;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+/// By the way of notification: the alerts that the recipients know of.
+pub(crate) const TOLD: Table<BTreeSet<String>> = Table::new("alerts.told.");
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// An alert has to be there, or gone, for so long before that is told.
 const STEADY: Duration = Duration::from_secs(10);
@@ -88,7 +91,7 @@ impl Teller {
     }
 
     fn look(&mut self, api: &Api, way: Way, to: &Notifications) -> Result<()> {
-        let (status, key) = (api.node.status()?, format!("alerts.told.{}", word(way)));
+        let (status, key) = (api.node.status()?, TOLD.key(word(way)));
         let (is_cut_off, leads) = (status.cut_off.is_some(), status.leader.as_ref() == Some(&status.node));
         let is_own = is_cut_off || !leads || !self.told_alone.is_empty();
         let told = if is_own { self.told_alone.clone() } else { api.node.load(&key).unwrap_or_default() };

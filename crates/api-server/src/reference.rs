@@ -5,7 +5,7 @@ use crate::alerts::Facts;
 use crate::monitor::Rows;
 use csv_api_client::model::{DiskStats, GuestInterface, ScheduleSpec, VmStats};
 use csv_node_tools::testbed::{Bed, row};
-use csv_tasks::snapshots::schedule::{Definition, keys};
+use csv_tasks::snapshots::schedule::{DEFINITIONS, Definition};
 use csv_types::admin::Space;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ fn scrape() -> String {
     bed.machine("vm", 3);
     let spec =
         ScheduleSpec { every_s: 60, keep: 1, replicate_to: Some("B".into()), ..ScheduleSpec::default() };
-    let [key, ..] = keys("hourly");
+    let key = DEFINITIONS.key("hourly").name().to_owned();
     bed.db
         .properties
         .insert(key, serde_json::to_string(&Definition { spec, ..Definition::default() }).unwrap());
@@ -25,6 +25,7 @@ fn scrape() -> String {
     row.load.space = Some(Space { size_bytes: 1 << 30, free_bytes: 1 << 29, snapshots: Some(0) });
     let facts = Facts {
         image_alerts: Vec::new(),
+        record_alerts: Vec::new(),
         guests: BTreeMap::new(),
         tasks: Default::default(),
         db: Arc::new(bed.db.clone()),

@@ -1,10 +1,10 @@
 //! The objects whose routes take `If-Match`.
 
-use crate::call::NOTIFICATIONS_KEY;
-use crate::web::SETTINGS_KEY;
+use crate::call::NOTIFICATIONS;
+use crate::web::SETTINGS;
 use csv_cluster::db::ClusterDb;
 use csv_tasks::property_revision;
-use csv_tasks::snapshots::schedule::keys;
+use csv_tasks::snapshots::schedule::DEFINITIONS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Versioned {
@@ -31,9 +31,9 @@ impl Versioned {
     pub(crate) fn revision(self, db: &ClusterDb, name: &str) -> Option<u64> {
         match self {
             Versioned::Resource => db.resources.get(name).map(|resource| resource.revision),
-            Versioned::Schedule => Some(property_revision(db, &keys(name)[0])),
-            Versioned::Web => Some(property_revision(db, SETTINGS_KEY)),
-            Versioned::Notifications => Some(property_revision(db, NOTIFICATIONS_KEY)),
+            Versioned::Schedule => Some(property_revision(db, DEFINITIONS.key(name).name())),
+            Versioned::Web => Some(property_revision(db, SETTINGS.name())),
+            Versioned::Notifications => Some(property_revision(db, NOTIFICATIONS.name())),
         }
     }
 

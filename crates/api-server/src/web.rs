@@ -3,6 +3,7 @@
 use crate::{Backend, programs};
 use csv_api_client::model::{Certificate, Oidc, Problem, Role};
 use csv_api_client::web::{Job, Serve};
+use csv_cluster::db::record::Key;
 use csv_sys::{child::Running, proc::Process};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -11,7 +12,7 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-pub(crate) const SETTINGS_KEY: &str = "secret.web";
+pub(crate) const SETTINGS: Key<Settings> = Key::new("secret.web");
 /// The name of csv-web's socket in the node's `run_dir`.
 pub(crate) const SOCKET: &str = "web.http";
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -55,11 +56,11 @@ impl Default for Settings {
 
 impl Settings {
     pub(crate) fn of(node: &dyn Backend) -> Settings {
-        node.load(SETTINGS_KEY).unwrap_or_default()
+        node.load(&SETTINGS).unwrap_or_default()
     }
 
     pub(crate) fn stored(db: &csv_cluster::db::ClusterDb) -> Settings {
-        db.properties.get(SETTINGS_KEY).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
+        SETTINGS.get(db).unwrap_or_default()
     }
 }
 

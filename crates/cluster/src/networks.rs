@@ -5,6 +5,7 @@
 //! calls by any that works. Data and migrations go by the one that an administrator chose for them, else by the nodes' own
 //! addresses, and by another one while nothing is heard there ([`Ways`]).
 
+use crate::db::record::Kind;
 use crate::db::{ClusterDb, Node};
 use csv_types::NodeId;
 use ipnet::IpNet;
@@ -46,6 +47,12 @@ pub const UNUSED_KEY: &str = "network.unused";
 #[must_use]
 pub fn addresses_key(node: NodeId) -> String {
     format!("addresses.{}", node.0)
+}
+
+/// The properties above.
+#[must_use]
+pub fn kinds() -> [Kind; 4] {
+    ["addresses.*", Traffic::Data.key(), Traffic::Migration.key(), UNUSED_KEY].map(Kind::list::<IpNet>)
 }
 
 /// Addresses as such a property has them.

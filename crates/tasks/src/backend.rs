@@ -7,6 +7,7 @@ use csv_api_client::model::ClusterStatus;
 use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::Remedy;
+use csv_cluster::db::record::{Damaged, Key};
 use csv_cluster::db::{Applied, ClusterDb, Command, Refused};
 use csv_cluster::db::{Batch, Claim, Operations};
 use csv_cluster::groups::manager::GroupView;
@@ -170,27 +171,39 @@ impl dyn Backend {
         let _reported_with_the_samples = self.ledger().history.add(id, record);
     }
 
-    /// A property that holds JSON.
-    pub fn load<T: DeserializeOwned>(&self, key: &str) -> Option<T> {
-        serde_json::from_str(&self.property(key)?).ok()
+    pub fn damaged_records(&self, db: &ClusterDb) -> Vec<Damaged> {
+        self.ledger().records.lock().damaged(db)
     }
 
-    /// The command that makes a property hold `value`, unless it does.
-    pub fn to_store(&self, key: &str, value: &impl Serialize) -> Option<Command> {
-        let value = serde_json::to_string(value).ok();
-        (self.property(key) != value).then(|| Command::Property { key: key.to_owned(), value })
+    /// Precedes whatever is decided from records, because a damaged one reads as absent.
+    pub fn check_records(&self, db: &ClusterDb) -> Result<()> {
+        self.damaged_records(db).first().map_or(Ok(()), |damaged| {
+            Err(Problem::refusal(ProblemKind::Conflict, damaged, &damage_advice(damaged)))
+        })
     }
 
-    /// Stores a value that was computed from `db`. It fails with 412 if the property has changed since.
-    pub fn replace(&self, db: &ClusterDb, key: &str, value: &impl Serialize) -> Result<bool> {
-        let value = serde_json::to_string(value).ok();
-        if db.properties.get(key) == value.as_ref() {
-            return Ok(false);
-        }
-        self.order(db.replace_property(key, value))
+    /// As [`Key::get`], without a copy of the database.
+    pub fn load<T: Serialize + DeserializeOwned>(&self, key: &Key<T>) -> Option<T> {
+        serde_json::from_str(&self.property(key.name())?).ok()
     }
 
-    pub fn store(&self, key: &str, value: &impl Serialize) -> Result<bool> {
+    /// The command that makes a record hold `value`, unless it does.
+    pub fn to_store<T: Serialize + DeserializeOwned>(&self, key: &Key<T>, value: &T) -> Option<Command> {
+        (self.property(key.name()) != serde_json::to_string(value).ok()).then(|| key.set(value))
+    }
+
+    /// Stores a value that was computed from `db`. It fails with 412 if the record has changed since.
+    pub fn replace<T: Serialize + DeserializeOwned>(
+        &self,
+        db: &ClusterDb,
+        key: &Key<T>,
+        value: &T,
+    ) -> Result<bool> {
+        key.update(db, Some(value))
+            .map_or(Ok(false), |command| self.order(db.unless_changed(&[key.name()], command)))
+    }
+
+    pub fn store<T: Serialize + DeserializeOwned>(&self, key: &Key<T>, value: &T) -> Result<bool> {
         self.to_store(key, value).map_or(Ok(false), |command| self.order(command))
     }
 }
@@ -207,6 +220,13 @@ fn revisions(db: &ClusterDb, commands: &[Command]) -> BTreeMap<String, u64> {
     };
     let edited = db.resources.values().filter(|of| commands.iter().any(|command| edits(command, of)));
     edited.map(|of| (of.name.clone(), of.revision)).collect()
+}
+
+#[must_use]
+pub fn damage_advice(Damaged { key }: &Damaged) -> String {
+    format!(
+        "If this node was downgraded, upgrade it again. Otherwise save the output of `csvctl db dump`, and run `csvctl db discard {key}`."
+    )
 }
 
 /// The revision of settings that are stored in one property: a hash that a JavaScript number can hold.

@@ -3,40 +3,37 @@
 //! A file that was never seen behind an image is no backing file of any snapshot, nor of an image that cannot be read now. So most
 //! questions need no list of snapshots, and a lost volume makes only the answers about recorded files unknown.
 
-use crate::snapshots::schedule::load;
 use crate::{Backend, Result, names, usage};
-use csv_cluster::db::{ClusterDb, Command, Resource, Volume};
+use csv_cluster::db::record::{Key, Table};
+use csv_cluster::db::{ClusterDb, Resource, Volume};
 use csv_file_helper::files::Recorded;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// With a digest of the record.
-const KEY: &str = "file-use.";
+/// By a digest of the record.
+pub const FILE_USES: Table<Recorded> = Table::new("file-use.");
 /// The IDs of the volumes whose earlier snapshots have been searched for backing files.
-const SEARCHED_KEY: &str = "searched-volumes";
+pub const SEARCHED: Key<BTreeSet<String>> = Key::new("searched-volumes");
 const WATCH_EVERY: Duration = Duration::from_secs(2);
 /// For images that could not be read.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// By their keys. The paths are as the volumes are mounted now.
+/// By their IDs. The paths are as the volumes are mounted now.
 pub(crate) fn recorded(node: &dyn Backend, db: &ClusterDb) -> BTreeMap<String, Recorded> {
-    let keys = db.properties_with(KEY).map(|(key, _)| key);
-    let current = |key: &String| {
-        let Recorded { path, resource } = load(db, key)?;
+    let current = |(id, Recorded { path, resource }): (&str, Recorded)| {
         let path = db.respell(
             &node.config().mount_dir.to_string_lossy(),
             &path.to_string_lossy(),
             Volume::mount_name,
         );
-        Some((key.clone(), Recorded { path: path.into(), resource }))
+        (id.to_owned(), Recorded { path: path.into(), resource })
     };
-    keys.filter_map(current).collect()
+    FILE_USES.all(db).into_iter().map(current).collect()
 }
 
 pub(crate) fn record(node: &dyn Backend, db: &ClusterDb, seen: &BTreeSet<Recorded>) -> Result<()> {
     let known = if seen.is_empty() { BTreeSet::new() } else { recorded(node, db).into_values().collect() };
-    let command =
-        |new: &Recorded| node.to_store(&format!("{KEY}{}", db.adopted_id(&format!("{new:?}"))), new);
+    let command = |new: &Recorded| node.to_store(&FILE_USES.key(db.adopted_id(&format!("{new:?}"))), new);
     node.order_all(db, seen.difference(&known).filter_map(command).collect()).map(drop)
 }
 
@@ -52,12 +49,12 @@ pub(crate) fn record_files<'a>(
 /// Forgets the records for which `is_over` is true.
 pub(crate) fn forget(node: &dyn Backend, db: &ClusterDb, is_over: impl Fn(&Recorded) -> bool) -> Result<()> {
     let keys = recorded(node, db).into_iter().filter(|(_, known)| is_over(known));
-    node.order_all(db, keys.map(|(key, _)| Command::Property { key, value: None }).collect()).map(drop)
+    node.order_all(db, keys.map(|(id, _)| FILE_USES.key(id).remove()).collect()).map(drop)
 }
 
 /// The volumes whose snapshots may have backing files that are not recorded.
 pub(crate) fn unsearched(db: &ClusterDb) -> BTreeSet<String> {
-    let searched: BTreeSet<String> = load(db, SEARCHED_KEY).unwrap_or_default();
+    let searched = SEARCHED.get(db).unwrap_or_default();
     let volumes =
         db.volumes.values().filter(|volume| volume.fs == "xfs" && !searched.contains(&volume.id.to_string()));
     volumes.map(|volume| volume.name.clone()).collect()
@@ -71,7 +68,7 @@ pub(crate) fn note_searched(node: &dyn Backend, db: &ClusterDb, listed: &[String
     let done = db.volumes.values().filter(|volume| {
         volume.fs == "xfs" && (!open.contains(&volume.name) || listed.contains(&volume.name))
     });
-    node.store(SEARCHED_KEY, &BTreeSet::from_iter(done.map(|volume| volume.id.to_string()))).map(drop)
+    node.store(&SEARCHED, &BTreeSet::from_iter(done.map(|volume| volume.id.to_string()))).map(drop)
 }
 
 /// The VMs that may have backing files.

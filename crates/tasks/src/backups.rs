@@ -2,10 +2,10 @@
 //! (decision 074).
 
 use crate::backup_retention::{Pruner, expired};
-use crate::snapshots::schedule::load;
 use crate::worker::{COPY_LIMIT_S, SHORT_LIMIT_S, follow_helper, in_helper};
 use crate::{Backend, Result, Running};
 use csv_api_client::model::{Problem, VmBackup};
+use csv_cluster::db::record::{self, Table};
 use csv_cluster::db::{Access, Claim, ClusterDb, Command};
 use csv_file_helper::backup::{BackupJob, Listed, SavedFile, Shelf};
 use csv_file_helper::files::Operation;
@@ -15,11 +15,11 @@ use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use uuid::Uuid;
 
-/// With a VM's ID: its [`BackupState`] for each directory.
-const STATE_KEY: &str = "vm-backup.";
+/// By a VM's ID, for each directory.
+pub const STATES: Table<BTreeMap<String, BackupState>> = Table::new("vm-backup.");
 const DIRECTORIES_PER_VM_MAX: usize = 16;
 /// The directories that have had a marker, oldest first.
-const TARGETS_KEY: &str = "backup-targets";
+pub const TARGETS: record::Key<Vec<String>> = record::Key::new("backup-targets");
 const TARGETS_MAX: usize = 64;
 const PATH_BYTES_MAX: usize = 512;
 pub(crate) const TEXT_CHARS_MAX: usize = 500;
@@ -61,7 +61,7 @@ pub(crate) fn claims(shelf: &Shelf, names: &[String], access: Access) -> Vec<Cla
 /// By directory.
 #[must_use]
 pub fn states(db: &ClusterDb, vm: Uuid) -> BTreeMap<String, BackupState> {
-    load(db, &format!("{STATE_KEY}{vm}")).unwrap_or_default()
+    STATES.key(vm).get(db).unwrap_or_default()
 }
 
 /// The command that changes the record of a VM of this cluster.
@@ -78,21 +78,19 @@ pub(crate) fn recording(
         all.iter().filter(|(other, _)| *other != directory).min_by_key(|(_, state)| state.last_unix_ms);
     let dropped = oldest.filter(|_| all.len() > DIRECTORIES_PER_VM_MAX).map(|(other, _)| other.clone());
     all.retain(|other, _| Some(other) != dropped.as_ref());
-    Ok(db.vm_by_id(vm).and_then(|_| node.to_store(&format!("{STATE_KEY}{vm}"), &all)))
+    Ok(db.vm_by_id(vm).and_then(|_| node.to_store(&STATES.key(vm), &all)))
 }
 
 /// The commands that delete the records of removed VMs.
 pub(crate) fn forgetting(db: &ClusterDb) -> Vec<Command> {
-    let current = std::collections::BTreeSet::from_iter(
-        crate::names::machines(db).map(|vm| format!("{STATE_KEY}{}", db.vm_id(vm))),
-    );
-    let stale = db.properties.keys().filter(|key| key.starts_with(STATE_KEY) && !current.contains(*key));
-    stale.map(|key| Command::Property { key: key.clone(), value: None }).collect()
+    let current =
+        std::collections::BTreeSet::from_iter(crate::names::machines(db).map(|vm| db.vm_id(vm).to_string()));
+    STATES.ids(db).filter(|id| !current.contains(*id)).map(|id| STATES.key(id).remove()).collect()
 }
 
 #[must_use]
 pub fn targets(db: &ClusterDb) -> Vec<String> {
-    load(db, TARGETS_KEY).unwrap_or_default()
+    TARGETS.get(db).unwrap_or_default()
 }
 
 pub(crate) fn remember_target(node: &dyn Backend, directory: &str) -> Result<()> {
@@ -100,7 +98,7 @@ pub(crate) fn remember_target(node: &dyn Backend, directory: &str) -> Result<()>
     if !all.iter().any(|known| known == directory) {
         all.push(directory.to_owned());
     }
-    node.store(TARGETS_KEY, &&all[all.len().saturating_sub(TARGETS_MAX)..]).map(drop)
+    node.store(&TARGETS, &all.split_off(all.len().saturating_sub(TARGETS_MAX))).map(drop)
 }
 
 /// The one spelling of a directory that a request names.

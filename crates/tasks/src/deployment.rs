@@ -4,6 +4,7 @@ use crate::addresses::{Candidate, InUse, listed};
 use crate::sites::records::VmRecord;
 use crate::{Result, names};
 use csv_api_client::model::{Deployment, Problem, ProblemKind};
+use csv_cluster::db::record::Table;
 use csv_cluster::db::{ClusterDb, Resource};
 use csv_resource_host::api::address_with_prefix;
 use csv_types::input;
@@ -35,7 +36,7 @@ pub struct Lineage {
 }
 
 impl VmRecord for Lineage {
-    const KEY: &'static str = "vm-lineage.1.";
+    const TABLE: Table<Self> = Table::new("vm-lineage.1.");
 }
 
 /// A VM that is to be created.

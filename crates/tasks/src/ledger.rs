@@ -2,6 +2,7 @@
 
 use csv_api_client::model::{Advice, Problem};
 use csv_cluster::db::Operations;
+use csv_cluster::db::record::RecordCheck;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,6 +31,8 @@ pub struct Ledger {
     live: Mutex<BTreeMap<String, Arc<Mutex<Live>>>>,
     /// The volumes whose last query has timed out.
     pub(crate) stalled: Mutex<std::collections::BTreeSet<String>>,
+    /// The API gives it the list of records when it starts.
+    pub records: Mutex<RecordCheck>,
     pub history: csv_node_tools::history::History,
     pub helpers: crate::worker::Helpers,
 }

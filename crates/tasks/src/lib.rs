@@ -51,7 +51,7 @@ pub mod wait;
 pub mod watching;
 pub mod worker;
 
-pub use backend::{Backend, property_revision, refusal};
+pub use backend::{Backend, damage_advice, property_revision, refusal};
 pub use ledger::Ledger;
 pub use running::Running;
 

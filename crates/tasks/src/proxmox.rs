@@ -7,6 +7,7 @@ use crate::{Backend, Result};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{PlannedMove, Problem};
 use csv_cluster::db::ClusterDb;
+use csv_cluster::db::record::Table;
 use csv_file_helper::files::{Known, Operation, User};
 use csv_file_helper::proxmox::{Guest, Guests, Host, MOVE_KIND, is_installed};
 use csv_types::mount_point;
@@ -16,13 +17,11 @@ use std::time::Duration;
 const RECORD_EVERY: Duration = Duration::from_secs(30);
 /// The helper gives up on Proxmox's cluster file system sooner.
 const LIST_LIMIT_S: u32 = 15;
-
-fn key(node: &str) -> String {
-    format!("proxmox.{node}")
-}
+/// By the name of a node. One without Proxmox VE has none.
+pub const HOSTS: Table<Option<Host>> = Table::new("proxmox.");
 
 fn recorded(db: &ClusterDb, node: &str) -> Option<Host> {
-    serde_json::from_str(db.properties.get(&key(node))?).ok()
+    HOSTS.key(node).get(db)?
 }
 
 fn read(node: &dyn Backend) -> Result<Guests> {
@@ -31,10 +30,10 @@ fn read(node: &dyn Backend) -> Result<Guests> {
 
 /// Keeps this node's record up to date. While Proxmox VE does not respond, the last one stays.
 pub fn record(node: &dyn Backend) -> ! {
-    let key = key(&node.config().node);
+    let key = HOSTS.key(&node.config().node);
     loop {
         let found = if is_installed() { read(node).map(|found| Some(found.host)) } else { Ok(None) };
-        if let Some(host) = found.ok().filter(|host| *host != node.load(&key)) {
+        if let Some(host) = found.ok().filter(|host| *host != node.load(&key).flatten()) {
             let _retried = node.store(&key, &host);
         }
         std::thread::sleep(RECORD_EVERY);

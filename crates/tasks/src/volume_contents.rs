@@ -7,14 +7,15 @@ use crate::worker::in_helper;
 use crate::{Backend, Result, backups, names};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Directory, DirectoryQuery, Problem, Remedy};
+use csv_cluster::db::record::{Key, Table};
 use csv_cluster::db::{ClusterDb, Command, Volume};
 use csv_file_helper::files::Operation;
 use serde::{Deserialize, Serialize};
 
-/// With the volume's ID.
-const KEY: &str = "volume-contents.";
+/// By the volume's ID.
+pub const CONTENTS: Table<Contents> = Table::new("volume-contents.");
 /// Exists from the first snapshot of a VM on.
-pub(crate) const VM_SNAPSHOTS_KEY: &str = "vm-snapshots";
+pub const VM_SNAPSHOTS: Key<bool> = Key::new("vm-snapshots");
 /// A volume is often taken offline because it hangs.
 const LIST_LIMIT_S: u32 = 5;
 
@@ -24,10 +25,6 @@ pub struct Contents {
     pub summary: Vec<String>,
     /// The phrase for the snapshots of VMs, unless there are none.
     vm_snapshots: Option<String>,
-}
-
-fn key(volume: &Volume) -> String {
-    format!("{KEY}{}", volume.id)
 }
 
 fn phrase<'a>(what: &str, all: impl Iterator<Item = &'a str>) -> Option<String> {
@@ -76,27 +73,26 @@ impl Contents {
 /// The command that records the contents of a volume that is about to go offline. If they cannot be read, no record remains.
 pub fn recording(node: &dyn Backend, db: &ClusterDb, volume: &Volume) -> Option<Command> {
     match Contents::read(node, db, &volume.name) {
-        Ok(contents) => node.to_store(&key(volume), &contents),
+        Ok(contents) => node.to_store(&CONTENTS.key(volume.id), &contents),
         Err(_) => forgetting(db, volume),
     }
 }
 
 #[must_use]
 pub fn forgetting(db: &ClusterDb, volume: &Volume) -> Option<Command> {
-    db.properties.contains_key(&key(volume)).then(|| Command::Property { key: key(volume), value: None })
+    CONTENTS.key(volume.id).update(db, None)
 }
 
 /// Precedes each snapshot of a VM, taken or received.
 pub fn note_vm_snapshot(node: &dyn Backend) -> Result<()> {
-    node.store(VM_SNAPSHOTS_KEY, &true).map(drop)
+    node.store(&VM_SNAPSHOTS, &true).map(drop)
 }
 
 /// Returns what stays on the LUN of an offline volume. Unless `is_forced`, it fails if that has snapshots of VMs, or may have.
 pub fn check_removal(node: &dyn Backend, volume: &Volume, is_forced: bool) -> Result<Vec<String>> {
-    let (contents, name) = (node.load::<Contents>(&key(volume)), volume.directory());
+    let (contents, name) = (node.load(&CONTENTS.key(volume.id)), volume.directory());
     // An earlier release has left no mark of its snapshots, but its VMs are there.
-    let may_have_some =
-        node.property(VM_SNAPSHOTS_KEY).is_some() || names::machines(&*node.db()?).next().is_some();
+    let may_have_some = node.load(&VM_SNAPSHOTS).is_some() || names::machines(&*node.db()?).next().is_some();
     let (why, remedy) = match &contents {
         None if volume.fs == "xfs" && may_have_some && !is_forced => (
             "it could not be read when it went offline, and may have snapshots of VMs".to_owned(),

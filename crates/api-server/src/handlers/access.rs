@@ -2,7 +2,7 @@
 
 use super::groups;
 use crate::call::Call;
-use crate::web::{SETTINGS_KEY, Settings};
+use crate::web::{SETTINGS, Settings};
 use crate::{Result, access, certificate, ports, unix_ms};
 use csv_api_client::model::{
     Change, Credential, GroupSpec, NewToken, Problem, ResourceSpec, Session, SignIn, Token, Web, WebSpec,
@@ -52,7 +52,7 @@ pub(crate) fn web(call: &Call) -> Result<Web> {
     let db = call.node().db()?;
     let Settings { enabled, port, roles, session_s, certificate, oidc, names, .. } = Settings::stored(&db);
     Ok(Web {
-        revision: csv_tasks::property_revision(&db, SETTINGS_KEY),
+        revision: csv_tasks::property_revision(&db, SETTINGS.name()),
         names,
         enabled,
         port,
@@ -90,8 +90,8 @@ pub(crate) fn put_web(call: &Call, spec: WebSpec) -> Result<Change> {
         )?);
     }
     let is_new = matches!(commands.last(), Some(Command::ResourceAdd { .. }));
-    commands.extend(call.node().to_store(SETTINGS_KEY, &settings));
-    let changed = call.node().order_unless_changed(&db, &[SETTINGS_KEY], commands)?;
+    commands.extend(call.node().to_store(&SETTINGS, &settings));
+    let changed = call.node().order_unless_changed(&db, &[SETTINGS.name()], commands)?;
     if is_new {
         Ok(Change { changed, ..groups::switch(call, CONSOLE_GROUP, true)? })
     } else {

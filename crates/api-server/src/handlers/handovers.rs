@@ -19,7 +19,7 @@ use csv_tasks::names::uuid;
 use csv_tasks::runner::Job;
 use csv_tasks::sites::give::{self, Destination, Sent};
 use csv_tasks::sites::records::{self, Arrival, Lost, Origin, VmRecord};
-use csv_tasks::sites::state::FAILBACK_TO_KEY;
+use csv_tasks::sites::state::FAILBACK_TO;
 use csv_tasks::sites::{self, custody, guards, map, order, passes, roster};
 use csv_tasks::snapshots::vm::prefix;
 use csv_tasks::{Backend, edits};
@@ -77,7 +77,7 @@ fn resume(call: &Call) -> Result<Change> {
     let (db, _, id) = vm_of(call)?;
     let was_online = records::Handover::of(&db, id).is_some_and(|handover| handover.was_online);
     if custody::lost(&db, id).is_some_and(|lost| !lost.is_confirmed) {
-        call.node().order_unless_changed(&db, &[&Lost::key(id)], custody::unreleasing(&db, id))?;
+        call.node().order_unless_changed(&db, &[Lost::key(id).name()], custody::unreleasing(&db, id))?;
     }
     if was_online { vms::start(call) } else { Ok(false.into()) }
 }
@@ -349,7 +349,7 @@ impl Handover {
 
 pub(crate) fn fail_back(call: &Call, SiteFailback { to, vms, trust }: SiteFailback) -> Result<Change> {
     let (node, db) = (call.node(), call.fresh_db()?);
-    let remembered = || Some(format!("[{}]", node.load::<String>(FAILBACK_TO_KEY)?));
+    let remembered = || Some(format!("[{}]", node.load(&FAILBACK_TO)?));
     let to = to.or_else(remembered).ok_or_else(|| {
         Problem::refusal(
             ProblemKind::Invalid,
@@ -384,7 +384,7 @@ pub(crate) fn fail_back(call: &Call, SiteFailback { to, vms, trust }: SiteFailba
             "To move other VMs to that site, name them.",
         ));
     }
-    node.store(FAILBACK_TO_KEY, &to.host)?;
+    node.store(&FAILBACK_TO, &to.host)?;
     let job = job(format!("Fail back {} VMs to {}", chosen.len(), to.host), Vec::new());
     Handover { to, trust: trust == Some(true), request: None, sent: Mutex::default() }
         .begin(call, job, &chosen)

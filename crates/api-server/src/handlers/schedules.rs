@@ -4,13 +4,13 @@ use crate::call::Call;
 use crate::{Result, names};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, Patch, Problem, Retention, Schedule, ScheduleSpec};
-use csv_cluster::db::{ClusterDb, Command};
+use csv_cluster::db::ClusterDb;
 use csv_file_helper::replication::Destination;
 use csv_tasks::kinds::back_up_vm::check_full_every;
 use csv_tasks::paths::by_volume;
 use csv_tasks::runner::Job;
 use csv_tasks::sites::custody;
-use csv_tasks::snapshots::schedule::{Definition, IN_USE_KEY, Plan, keys, run_key};
+use csv_tasks::snapshots::schedule::{self, DEFINITIONS, Definition, IN_USE, Plan, RUNS};
 use csv_tasks::snapshots::sets::Inventory;
 use csv_tasks::snapshots::{replicas, vm};
 use csv_tasks::{backups, retention, volumes};
@@ -111,7 +111,7 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
         None => spec.paths.clone(),
     };
     let mut needed: Vec<String> = by_volume(call.node(), db, &paths)?.into_keys().collect();
-    check_destinations(call, db, spec, &mut needed)?;
+    check_destinations(db, spec, &mut needed)?;
     let Inventory { capable, unavailable, .. } = Inventory::read(call.node(), db, None, call.name(), false);
     match needed.iter().find(|volume| !capable.contains(volume) && !unavailable.contains_key(*volume)) {
         Some(volume) => Err(Problem::new(
@@ -124,17 +124,10 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
 }
 
 /// Gives the volumes their stored names. `needed` has those of the originals, and gets the destinations in this cluster.
-fn check_destinations(
-    call: &Call,
-    db: &ClusterDb,
-    spec: &mut ScheduleSpec,
-    needed: &mut Vec<String>,
-) -> Result<()> {
+fn check_destinations(db: &ClusterDb, spec: &mut ScheduleSpec, needed: &mut Vec<String>) -> Result<()> {
     let is_of_vms = spec.vm.is_some() || spec.has_members();
-    if !spec.map_volumes.is_empty() {
-        if !is_of_vms || spec.replicate_to.is_none() {
-            return Err(Problem::invalid("only a schedule that replicates VMs can map volumes"));
-        }
+    if !spec.map_volumes.is_empty() && (!is_of_vms || spec.replicate_to.is_none()) {
+        return Err(Problem::invalid("only a schedule that replicates VMs can map volumes"));
     }
     let Some(typed) = &mut spec.replicate_to else { return Ok(()) };
     if needed.len() > 1 && !is_of_vms {
@@ -264,8 +257,8 @@ fn save(call: &Call, db: &ClusterDb, mut spec: ScheduleSpec, keeps_source: bool)
         .map(|before| before.since_unix_ms);
     let definition =
         Definition { id, vm_id, vm_ids, spec, since_unix_ms: since.unwrap_or(node.view()?.now_unix_ms) };
-    node.store(IN_USE_KEY, &true)?;
-    Ok(node.replace(db, &keys(name)[0], &definition)?.into())
+    node.store(&IN_USE, &true)?;
+    Ok(node.replace(db, &DEFINITIONS.key(name), &definition)?.into())
 }
 
 /// Begins an interval now, and follows its work.
@@ -277,7 +270,7 @@ pub(crate) fn run(call: &Call) -> Result<Change> {
     // Snapshots are named after the second in which their interval begins.
     let (plan, run_unix_ms) =
         (find(&*call.fresh_db()?)?, (call.node().view()?.now_unix_ms + 1).next_multiple_of(1000));
-    call.node().store(&run_key(&plan.name), &run_unix_ms)?;
+    call.node().store(&RUNS.key(&plan.name), &run_unix_ms)?;
     let job = Job { title: format!("Run schedule {}", plan.name), can_cancel: true, ..Job::default() };
     call.watch(job, move |_, task| {
         loop {
@@ -309,12 +302,8 @@ pub(crate) fn run(call: &Call) -> Result<Change> {
 /// Its snapshots are kept.
 pub(crate) fn remove(call: &Call) -> Result<Change> {
     let db = call.fresh_db()?;
-    let stored = keys(call.name())
+    let commands = schedule::removing(&db, call.name())
         .into_iter()
-        .chain([run_key(call.name())])
-        .filter(|key| db.properties.contains_key(key));
-    let commands = stored
-        .map(|key| Command::Property { key, value: None })
         .chain(replicas::forget_differences(&db, call.name()));
     Ok(call.node().order_all(&db, commands.collect())?.into())
 }

@@ -7,8 +7,8 @@ use crate::{Result, names};
 use csv_api_client::model::{
     Change, Site, SiteMap, SiteMapEdit, SiteReclaim, SiteRoster, SiteSettings, StopHow, TakenVms, VmStop,
 };
-use csv_cluster::db::{ClusterDb, Command};
-use csv_cluster::groups::site_watch::{self, START_UNANSWERED_KEY};
+use csv_cluster::db::ClusterDb;
+use csv_cluster::groups::site_watch::{self, START_UNANSWERED};
 use csv_tasks::edits;
 use csv_tasks::kinds::remove_vm::RemoveVm;
 use csv_tasks::sites::records::{TestVm, VmRecord};
@@ -26,11 +26,7 @@ pub(crate) fn get(call: &Call) -> Result<Site> {
 
 pub(crate) fn edit(call: &Call, SiteSettings { start_unanswered }: SiteSettings) -> Result<Change> {
     let db = call.fresh_db()?;
-    let new = start_unanswered.filter(|is_on| *is_on != db.properties.contains_key(START_UNANSWERED_KEY));
-    let command = new.map(|is_on| Command::Property {
-        key: START_UNANSWERED_KEY.to_owned(),
-        value: is_on.then(|| "true".to_owned()),
-    });
+    let command = start_unanswered.and_then(|is_on| START_UNANSWERED.update(&db, is_on.then_some(&true)));
     Ok(call.node().order_all(&db, command.into_iter().collect())?.into())
 }
 
@@ -87,7 +83,7 @@ pub(crate) fn get_map(call: &Call) -> Result<SiteMap> {
 pub(crate) fn edit_map(call: &Call, edit: SiteMapEdit) -> Result<Change> {
     let db = call.fresh_db()?;
     let new = map::edited(map::of(&db), edit)?;
-    Ok((map::of(&db) != new && call.node().replace(&db, map::KEY, &new)?).into())
+    Ok((map::of(&db) != new && call.node().replace(&db, &map::OWN, &new)?).into())
 }
 
 /// Tells each of `hosts` how the VMs are in `db`. Returns warnings, which end with `consequence`.

@@ -5,19 +5,17 @@ use crate::call::Call;
 use csv_api_client::model::{
     Change, Manifest, Problem, ProblemKind, Property, ResourceType, Role, TypeSpec, Verb,
 };
+use csv_cluster::db::record::Table;
 use csv_cluster::db::{ClusterDb, Command, LibraryType, is_secret};
 use csv_node_tools::request;
 use csv_resource_host::api::{self, TypeInfo};
 
-const KEY_PREFIX: &str = "manifest.";
+/// By the name of a type.
+pub(crate) const MANIFESTS: Table<Manifest> = Table::new("manifest.");
 const MANIFEST_VERSION: u32 = 1;
 
-fn key(kind: &str) -> String {
-    format!("{KEY_PREFIX}{kind}")
-}
-
 pub(super) fn manifest(db: &ClusterDb, kind: &str) -> Option<Manifest> {
-    serde_json::from_str(db.properties.get(&key(kind))?).ok()
+    MANIFESTS.key(kind).get(db)
 }
 
 fn shown(db: &ClusterDb, info: TypeInfo) -> Result<ResourceType> {
@@ -58,7 +56,7 @@ pub(crate) fn list(call: &Call) -> Result<Vec<ResourceType>> {
 
     let mut all = describe(call, None)?;
     // Agents and units are listed only if they have a manifest.
-    for kind in db.properties.keys().filter_map(|name| name.strip_prefix(KEY_PREFIX)) {
+    for kind in MANIFESTS.ids(&db) {
         if all.iter().all(|known| known.name != kind) {
             all.extend(describe(call, Some(kind)).unwrap_or_default());
         }
@@ -104,11 +102,7 @@ pub(crate) fn put(call: &Call, TypeSpec { library, properties, manifest }: TypeS
     if let Some(manifest) = manifest {
         check(&manifest, &declared)?;
         let is_empty = manifest == Manifest { version: MANIFEST_VERSION, ..Manifest::default() };
-        let value = serde_json::to_string(&manifest).ok().filter(|_| !is_empty);
-        commands.extend(
-            (db.properties.get(&key(&name)) != value.as_ref())
-                .then(|| Command::Property { key: key(&name), value }),
-        );
+        commands.extend(MANIFESTS.key(&name).update(&db, (!is_empty).then_some(&manifest)));
     }
     if let Some(library) = new_library.filter(|path| path.starts_with('/'))
         && super::disks::is_directory(call, library.clone().into())? != Some(false)
@@ -144,8 +138,6 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
     let (db, name) = (call.node().fresh_db()?, call.name());
     let mut commands =
         Vec::from_iter(db.types.contains_key(name).then(|| Command::TypeRemove { name: name.to_owned() }));
-    commands.extend(
-        db.properties.contains_key(&key(name)).then(|| Command::Property { key: key(name), value: None }),
-    );
+    commands.extend(MANIFESTS.key(name).update(&db, None));
     Ok(call.node().order_all(&db, commands)?.into())
 }

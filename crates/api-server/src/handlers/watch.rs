@@ -1,6 +1,6 @@
 //! What goes on: events, tasks, metrics, notifications.
 
-use crate::call::{Call, NOTIFICATIONS_KEY};
+use crate::call::{Call, NOTIFICATIONS};
 use crate::notify::{Way, notice};
 use crate::{Result, metrics};
 use axum::response::{IntoResponse, Response, sse};
@@ -156,12 +156,12 @@ pub(crate) fn abandon(call: &Call) -> Result<Task> {
 
 pub(crate) fn notifications(call: &Call) -> Result<Notifications> {
     let db = call.node().db()?;
-    let revision = Some(csv_tasks::property_revision(&db, NOTIFICATIONS_KEY));
+    let revision = Some(csv_tasks::property_revision(&db, NOTIFICATIONS.name()));
     Ok(crate::recipients::without_password(Notifications { revision, ..stored(&db) }))
 }
 
 fn stored(db: &ClusterDb) -> Notifications {
-    db.properties.get(NOTIFICATIONS_KEY).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
+    NOTIFICATIONS.get(db).unwrap_or_default()
 }
 
 pub(crate) fn put_notifications(call: &Call, to: Notifications) -> Result<Change> {
@@ -180,7 +180,7 @@ fn edit_notifications(
     let stored = stored(&db);
     let edited = Notifications { revision: None, ..edit(&stored)? };
     let to = crate::recipients::with_stored_password(crate::recipients::checked(edited)?, &stored)?;
-    Ok((to != stored && call.node().replace(&db, NOTIFICATIONS_KEY, &to)?).into())
+    Ok((to != stored && call.node().replace(&db, &NOTIFICATIONS, &to)?).into())
 }
 
 pub(crate) fn test_notifications(call: &Call) -> Result<Change> {

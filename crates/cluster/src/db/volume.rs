@@ -24,7 +24,7 @@
 
 pub(super) mod directories;
 pub mod health;
-pub(super) mod keys;
+pub mod keys;
 pub(super) mod settings;
 
 use csv_types::{Epoch, NodeId, VolumeId};

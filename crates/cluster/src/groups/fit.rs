@@ -1,6 +1,7 @@
 //! Which VMs and services a node cannot run, by its own report. Placement, drains, validation and alerts all read it through [`obstacle`].
 
-use crate::db::{ClusterDb, Resource};
+use crate::db::Resource;
+use crate::db::record::Table;
 use crate::failover::NodeReport;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,20 +31,7 @@ pub fn is_unchecked(report: &NodeReport, of: &Resource) -> bool {
     report.fit.as_ref().is_some_and(|fit| fit.revision < of.revision)
 }
 
-/// The property with the CPU models of a node. A node without KVM has none.
-#[must_use]
-pub fn cpu_models_key(node: &str) -> String {
-    format!("cpu-models.{node}")
-}
-
-/// The property with the machine types of a node.
-#[must_use]
-pub fn machine_types_key(node: &str) -> String {
-    format!("machine-types.{node}")
-}
-
-/// The list in one of those properties.
-#[must_use]
-pub fn recorded(db: &ClusterDb, key: &str) -> Option<BTreeSet<String>> {
-    serde_json::from_str(db.properties.get(key)?).ok()
-}
+/// By the name of a node. One without KVM has none.
+pub const CPU_MODELS: Table<Option<BTreeSet<String>>> = Table::new("cpu-models.");
+/// By the name of a node.
+pub const MACHINE_TYPES: Table<Option<BTreeSet<String>>> = Table::new("machine-types.");

@@ -4,16 +4,17 @@
 //! therefore shows that this cluster was down, and may have been failed over. The loss of a node, or of the link, delays no start.
 
 use super::manager::GroupView;
+use crate::db::record::{Key, Table};
 use crate::db::{ClusterDb, Node, Resource};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// With a VM's ID: the hosts that have its replicas, as a JSON list.
-pub const GUARD_KEY: &str = "site-guard.";
-pub const WATCH_KEY: &str = "site-watch.";
+/// By a VM's ID: the hosts that have its replicas.
+pub const GUARDS: Table<Vec<String>> = Table::new("site-guard.");
+pub const WATCHES: Table<Watch> = Table::new("site-watch.");
 pub const RENEW_EVERY_MS: u64 = 15_000;
 /// Exists if a cluster that has returned waits only for [`ANSWER_LIMIT_MS`].
-pub const START_UNANSWERED_KEY: &str = "site-start-unanswered";
+pub const START_UNANSWERED: Key<bool> = Key::new("site-start-unanswered");
 pub const ANSWER_LIMIT_MS: u64 = 60_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,19 +33,14 @@ pub struct Watch {
 }
 
 #[must_use]
-pub fn guard_key(vm: Uuid) -> String {
-    format!("{GUARD_KEY}{vm}")
-}
-
-#[must_use]
-pub fn watch_key(db: &ClusterDb, host: &str) -> String {
-    format!("{WATCH_KEY}{}", db.adopted_id(host))
+pub fn watch_key(db: &ClusterDb, host: &str) -> Key<Watch> {
+    WATCHES.key(db.adopted_id(host))
 }
 
 impl Watch {
     #[must_use]
     pub fn of(db: &ClusterDb, host: &str) -> Option<Watch> {
-        serde_json::from_str(db.properties.get(&watch_key(db, host))?).ok()
+        watch_key(db, host).get(db)
     }
 
     /// As `is_holding`, also before the leader has looked at it.
@@ -72,8 +68,7 @@ impl Watch {
     pub fn renewed(&self, db: &ClusterDb, view: &GroupView, has_failed: bool) -> Option<Watch> {
         let has_lapsed = !self.is_current(db, view);
         let waits = self.holds(db, view) && self.unix_ms > 0;
-        let is_holding =
-            waits && (has_just_returned(view) || !db.properties.contains_key(START_UNANSWERED_KEY));
+        let is_holding = waits && (has_just_returned(view) || !START_UNANSWERED.exists(db));
         let is_unanswered = self.is_unanswered || waits && (has_failed || !is_holding);
         let new = Watch { is_holding, is_unanswered, has_failed, ..self.clone() };
         let is_due =
@@ -106,15 +101,17 @@ fn has_just_returned(view: &GroupView) -> bool {
 /// The hosts that have replicas of the VM.
 #[must_use]
 pub fn guards(db: &ClusterDb, vm: Uuid) -> Vec<String> {
-    db.properties.get(&guard_key(vm)).and_then(|hosts| serde_json::from_str(hosts).ok()).unwrap_or_default()
+    GUARDS.key(vm).get(db).unwrap_or_default()
 }
 
-/// The host that the VM must wait for.
+/// The host that the VM must wait for. A damaged record may have named one.
 #[must_use]
 pub fn awaited(db: &ClusterDb, view: &GroupView, vm: &Resource) -> Option<String> {
-    guards(db, vm.is_machine().then(|| db.vm_id(vm))?)
-        .into_iter()
-        .find(|host| Watch::of(db, host).unwrap_or_default().holds(db, view))
+    let Ok(hosts) = GUARDS.key(vm.is_machine().then(|| db.vm_id(vm))?).read(db) else {
+        return Some("the other site".to_owned());
+    };
+    let holds = |watch: Option<Watch>| watch.unwrap_or_default().holds(db, view);
+    hosts?.into_iter().find(|host| watch_key(db, host).read(db).map_or(true, holds))
 }
 
 /// Why the VM must wait.
@@ -131,8 +128,7 @@ mod tests {
     use crate::failover::NodeReport;
     use csv_types::NodeId;
 
-    /// Whether a VM waits before and after the leader has looked at its watch, and the watch then.
-    fn look(db: &mut ClusterDb, now_unix_ms: u64, quorum_age_ms: u64) -> (bool, bool, Watch) {
+    fn vm_and_view(db: &ClusterDb, now_unix_ms: u64, quorum_age_ms: u64) -> (Resource, GroupView) {
         let vm = Resource {
             kind: csv_types::groups::MACHINE.into(),
             id: Some(Uuid::from_u128(1)),
@@ -149,9 +145,15 @@ mod tests {
             alone_ms: None,
             led_ms: None,
         };
+        (vm, view)
+    }
+
+    /// Whether a VM waits before and after the leader has looked at its watch, and the watch then.
+    fn look(db: &mut ClusterDb, now_unix_ms: u64, quorum_age_ms: u64) -> (bool, bool, Watch) {
+        let (vm, view) = vm_and_view(db, now_unix_ms, quorum_age_ms);
         let (before, old) = (wait_reason(db, &view, &vm).is_some(), Watch::of(db, "b").unwrap());
         let new = old.renewed(db, &view, true).unwrap_or(old);
-        db.properties.insert(watch_key(db, "b"), serde_json::json!(new).to_string());
+        db.properties.insert(watch_key(db, "b").name().into(), serde_json::json!(new).to_string());
         (before, wait_reason(db, &view, &vm).is_some(), new)
     }
 
@@ -162,9 +164,24 @@ mod tests {
         let level_11 = format!(
             r#"{{"host":"b","unix_ms":{renewed_unix_ms},"is_unanswered":false,"silent_since_unix_ms":1}}"#
         );
-        db.properties =
-            [(watch_key(&db, "b"), level_11), (guard_key(Uuid::from_u128(1)), r#"["b"]"#.to_owned())].into();
+        db.properties = [
+            (watch_key(&db, "b").name().into(), level_11),
+            (GUARDS.key(Uuid::from_u128(1)).name().into(), r#"["b"]"#.to_owned()),
+        ]
+        .into();
         db
+    }
+
+    #[test]
+    fn a_vm_waits_while_its_guard_or_watch_is_damaged() {
+        let intact = replicating(1_000_000);
+        let (vm, view) = vm_and_view(&intact, 1_000_001, ANSWER_LIMIT_MS);
+        assert_eq!(awaited(&intact, &view, &vm), None);
+        for key in intact.properties.keys() {
+            let mut db = intact.clone();
+            db.properties.insert(key.clone(), "{".into());
+            assert!(awaited(&db, &view, &vm).is_some(), "{key}");
+        }
     }
 
     #[test]
@@ -184,7 +201,7 @@ mod tests {
         let mut db = replicating(999_999);
         assert!([1, 59_999, 60_000, 9_000_000].into_iter().all(|age| look(&mut db, 1_000_000 + age, age).1));
         let mut db = replicating(999_999);
-        db.properties.insert(START_UNANSWERED_KEY.to_owned(), "true".to_owned());
+        db.properties.insert(START_UNANSWERED.name().to_owned(), "true".to_owned());
         assert_eq!([1, 59_999, 60_000].map(|age| look(&mut db, 1_000_000 + age, age).1), [true, true, false]);
         assert!(Watch::of(&db, "b").unwrap().is_unanswered);
     }

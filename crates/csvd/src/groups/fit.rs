@@ -2,7 +2,7 @@
 
 use crate::node::{Callback, LocalNode};
 use csv_cluster::db::{ClusterDb, Resource, VolumeState};
-use csv_cluster::groups::fit::{Fit, cpu_models_key, machine_types_key, recorded};
+use csv_cluster::groups::fit::{CPU_MODELS, Fit, MACHINE_TYPES};
 use csv_vm::files::{Location, Locator};
 use csv_vm::fit::{self, Host, Need};
 use parking_lot::Mutex;
@@ -50,9 +50,9 @@ impl FitWatch {
         let (files, mut machines) = (self.files.lock(), self.machines.lock());
         let mut peers = db.nodes.values().filter(|node| node.name != me);
         let mut host = Host {
-            cpu_models: recorded(db, &cpu_models_key(me)),
-            machine_types: recorded(db, &machine_types_key(me)),
-            has_peer_with_kvm: peers.any(|node| recorded(db, &cpu_models_key(&node.name)).is_some()),
+            cpu_models: CPU_MODELS.key(me).get(db).flatten(),
+            machine_types: MACHINE_TYPES.key(me).get(db).flatten(),
+            has_peer_with_kvm: peers.any(|node| CPU_MODELS.key(&node.name).get(db).flatten().is_some()),
             missing_files: files.missing.clone(),
             ..Host::default()
         };

@@ -5,7 +5,7 @@ use crate::backup_retention::Pruner;
 use crate::backups::{self, SNAPSHOT_MARK, at_length, briefly};
 use crate::edits::named_vm;
 use crate::machine::Flow;
-use crate::snapshots::schedule::{Backups, IN_USE_KEY, Plan, PlanRef};
+use crate::snapshots::schedule::{Backups, IN_USE, Plan, PlanRef};
 use crate::snapshots::sets::{self, Inventory, Part, Wanted};
 use crate::snapshots::store::{Filter, Store};
 use crate::snapshots::{stamp, vm};
@@ -142,7 +142,7 @@ impl BackUpVm {
                 plan.backups.clone().filter(|own| own.directory == self.order.directory)?;
             own.state.edit(&change);
             own.failures = if own.state.error.is_some() { own.failures + 1 } else { 0 };
-            plan.recording(task, &plan.keys[2], &own)
+            plan.recording(task, &plan.keys.backups, &own)
         });
         Ok(shared.into_iter().chain(own).collect())
     }
@@ -180,7 +180,7 @@ impl BackUpVm {
             .filter(|is_on| *is_on)
             .map(|_| backups::record_missing(task, directory))
             .transpose()?;
-        task.node().store(IN_USE_KEY, &true)?;
+        task.node().store(&IN_USE, &true)?;
         // A lower retention must relieve a full directory.
         self.prune(task);
         let name = format!("{}-{}", stamp(task.view()?.now_unix_ms), &task.id()[..4]);

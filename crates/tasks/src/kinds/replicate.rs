@@ -47,7 +47,7 @@ impl Replicate {
         let mut replica = Replica { tried_unix_ms: task.view()?.now_unix_ms, ..plan.replica.clone() };
         let outcome = work(self, task, &plan, &mut replica);
         replica.error = plan.report(task, plan.replica.error.as_ref(), &outcome);
-        task.commit_with(plan.recording(task, &plan.keys[1], &replica));
+        task.commit_with(plan.recording(task, &plan.keys.replica, &replica));
         let verifies = self.sent.is_some()
             && plan.due_verification(replica.verified_unix_ms, task.view()?.now_unix_ms).is_some();
         Ok(outcome.map_or_else(Flow::Fail, |()| if verifies { Flow::Next } else { Flow::Done }))
@@ -83,7 +83,7 @@ impl Replicate {
         }
         let (destinations, label) = (statuses.of_set(task, plan, &set)?, set[0].label());
         replica.sending = Some(label.id);
-        task.node().order_all(&db, Vec::from_iter(plan.recording(task, &plan.keys[1], replica)))?;
+        task.node().order_all(&db, Vec::from_iter(plan.recording(task, &plan.keys.replica, replica)))?;
         for (part, (to, status)) in set.iter().zip(destinations) {
             let bases = bases(task, plan, (part, &own), &status)?;
             let keep = Some(plan.definition.spec.replica_retention());

@@ -51,7 +51,7 @@ impl TakeSnapshot {
             .filter(|_| !plan.progress.lacks_files)
             .or(progress.lacks_files.then(String::new));
         progress.error = plan.report(task, before.as_ref(), &outcome);
-        task.commit_with(plan.recording(task, &plan.keys[0], &progress));
+        task.commit_with(plan.recording(task, &plan.keys.progress, &progress));
         Ok(outcome.map_or_else(Flow::Fail, |()| Flow::Done))
     }
 

@@ -97,7 +97,8 @@ impl Search {
         let db = node.fresh_db()?;
         let (owners, mut search) = (Owners::new(&db), Search { unlisted: unavailable, ..Search::default() });
         let mut directories = BTreeSet::from_iter(more);
-        for (id, removal) in Removal::all(&db).filter(|(id, _)| !owners.present.contains_key(&id.to_string()))
+        for (id, removal) in
+            Removal::all(&db).into_iter().filter(|(id, _)| !owners.present.contains_key(&id.to_string()))
         {
             directories.extend(removal.directories.iter().cloned());
             search.vms.insert(

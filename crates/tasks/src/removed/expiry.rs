@@ -58,7 +58,9 @@ pub(crate) fn is_due(db: &ClusterDb, now_unix_ms: u64) -> bool {
         BTreeMap::from_iter(Plan::all(db).into_iter().map(|plan| (plan.name.clone(), plan.slot(now_unix_ms))))
     });
     let has_advanced = |(name, elapsed): (&String, &Elapsed)| slots.get(name) != Some(&elapsed.slot_unix_ms);
-    Removal::all(db).any(|(_, removal)| removal.schedules.is_none_or(|all| all.iter().any(has_advanced)))
+    Removal::all(db)
+        .into_iter()
+        .any(|(_, removal)| removal.schedules.is_none_or(|all| all.iter().any(has_advanced)))
 }
 
 pub(crate) fn job() -> Job {
@@ -206,7 +208,7 @@ impl Expiring {
         // A purge, or a restore and another removal, may have come between.
         if Removal::of(db, self.id) == self.copies.removal && next != self.copies.removal {
             let command = next.map_or(Removal::removed(self.id), |next| next.stored(self.id));
-            task.node().order_unless_changed(db, &[&Removal::key(self.id)], vec![command])?;
+            task.node().order_unless_changed(db, &[Removal::key(self.id).name()], vec![command])?;
         }
         Ok(())
     }
@@ -216,8 +218,8 @@ impl Expiring {
 pub(crate) fn run(task: &Running) -> Result<()> {
     let (mut search, db, now_unix_ms) =
         (Search::run(task, Vec::new())?, task.node().fresh_db()?, task.node().view()?.now_unix_ms);
-    for (id, _) in Removal::all(&db).filter(|(id, _)| db.vm_by_id(*id).is_some()) {
-        task.node().order_unless_changed(&db, &[&Removal::key(id)], vec![Removal::removed(id)])?;
+    for (id, _) in Removal::all(&db).into_iter().filter(|(id, _)| db.vm_by_id(*id).is_some()) {
+        task.node().order_unless_changed(&db, &[Removal::key(id).name()], vec![Removal::removed(id)])?;
     }
     let mut plans = Plan::all(&db);
     plans.retain(|plan| plan.definition.spec.vm.is_some() || plan.definition.spec.has_members());

@@ -19,18 +19,18 @@ pub use copies::{Owners, list};
 
 use crate::backups;
 use crate::sites::records::VmRecord;
-use crate::snapshots::schedule::IN_USE_KEY;
-use crate::volume_contents::VM_SNAPSHOTS_KEY;
+use crate::snapshots::schedule::IN_USE;
+use crate::volume_contents::VM_SNAPSHOTS;
+use csv_cluster::db::record::Table;
 use csv_cluster::db::{ClusterDb, Command, Resource};
 use csv_cluster::groups::site_watch::guards;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use uuid::Uuid;
 
 /// Kept from the removal of a VM until it has no copies. The copies of a VM without one do not expire.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Removal {
+pub struct Removal {
     /// Its copies may have an earlier one.
     name: String,
     /// The sites that may have replicas.
@@ -42,20 +42,13 @@ pub(crate) struct Removal {
 }
 
 impl VmRecord for Removal {
-    const KEY: &'static str = "removed-vm.";
-}
-
-impl Removal {
-    fn all(db: &ClusterDb) -> impl Iterator<Item = (Uuid, Removal)> {
-        let ids = db.properties_with(Self::KEY).filter_map(|(key, _)| key[Self::KEY.len()..].parse().ok());
-        ids.filter_map(|id| Some((id, Removal::of(db, id)?)))
-    }
+    const TABLE: Table<Self> = Table::new("removed-vm.");
 }
 
 /// The commands that accompany the removal of a resource. A full database must not prevent that.
 #[must_use]
 pub fn recording(db: &ClusterDb, vm: &Resource) -> Vec<Command> {
-    let may_have_copies = [IN_USE_KEY, VM_SNAPSHOTS_KEY].iter().any(|key| db.properties.contains_key(*key));
+    let may_have_copies = IN_USE.exists(db) || VM_SNAPSHOTS.exists(db);
     if !vm.is_machine() || !may_have_copies || !db.has_room_for_property() {
         return Vec::new();
     }
@@ -66,5 +59,5 @@ pub fn recording(db: &ClusterDb, vm: &Resource) -> Vec<Command> {
         directories: backups::states(db, id).into_keys().collect(),
         schedules: None,
     };
-    vec![removal.stored(id), Command::Property { key: IN_USE_KEY.to_owned(), value: Some(true.to_string()) }]
+    vec![removal.stored(id), IN_USE.set(&true)]
 }

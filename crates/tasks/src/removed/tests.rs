@@ -1,6 +1,7 @@
 use super::purge::Purge;
 use super::{Owners, Removal, expiry, list, remote};
-use crate::snapshots::schedule::{IN_USE_KEY, keys};
+use crate::sites::records::VmRecord as _;
+use crate::snapshots::schedule::{DEFINITIONS, IN_USE};
 use crate::snapshots::testbed::Leader;
 use crate::{Backend, Result, edits};
 use csv_api_client::model::{ReplicaRemoval, Retention, ScheduleRetention, VmStanding};
@@ -16,9 +17,10 @@ fn leader() -> Arc<Leader> {
     let (mut definition, owner) = (leader.plan().definition, leader.plan().owner);
     (definition.spec.all_vms, definition.spec.paths) = (Some(true), Vec::new());
     let mut bed = leader.bed.lock();
-    bed.db
-        .properties
-        .extend([(keys("h")[0].clone(), json!(definition).to_string()), (IN_USE_KEY.into(), "true".into())]);
+    bed.db.properties.extend([
+        (DEFINITIONS.key("h").name().to_owned(), json!(definition).to_string()),
+        (IN_USE.name().into(), "true".into()),
+    ]);
     ["web", "other"].into_iter().for_each(|name| bed.group(name, &[(name, crate::names::MACHINE, "")]));
     // In the middle of an interval.
     bed.now = bed.now.next_multiple_of(3_600_000) + 1_800_000;
@@ -44,12 +46,12 @@ fn purge(leader: &Arc<Leader>, name: &str, is_forced: bool) -> Result<()> {
 }
 
 fn records(leader: &Leader) -> usize {
-    Removal::all(&leader.db().unwrap()).count()
+    Removal::all(&leader.db().unwrap()).len()
 }
 
 /// Lets the next interval begin.
 fn expire(leader: &Arc<Leader>, run_unix_ms: u64) -> Vec<String> {
-    let key = crate::snapshots::schedule::run_key("h");
+    let key = "snapshot-run.h".to_owned();
     let now_unix_ms = leader.view().unwrap().now_unix_ms;
     leader.bed.lock().db.properties.insert(key, (now_unix_ms - 100 + run_unix_ms).to_string());
     if expiry::is_due(&leader.db().unwrap(), now_unix_ms) {

@@ -3,29 +3,25 @@
 use super::records::{Handover, Lost, Origin, VmRecord};
 use crate::Result;
 use crate::edits::{has_neighbour, is_wanted};
-use crate::snapshots::schedule::{Plan, load};
+use crate::snapshots::schedule::Plan;
 use csv_api_client::model::{Problem, ProblemKind, SitePlace};
+use csv_cluster::db::record::Table;
 use csv_cluster::db::{ClusterDb, Command, Resource};
 use csv_cluster::groups::manager::GroupView;
 use csv_cluster::groups::site_watch;
 use csv_types::snapshot::VmLabel;
 use uuid::Uuid;
 
-/// With a VM's ID: how often it had failed over when this cluster took it over.
-const SITE_KEY: &str = "vm-site.";
-
-#[must_use]
-pub fn count_key(vm: Uuid) -> String {
-    format!("{SITE_KEY}{vm}")
-}
+/// By a VM's ID: how often it had failed over when this cluster took it over.
+pub const FAILOVER_COUNTS: Table<u32> = Table::new("vm-site.");
 
 #[must_use]
 pub fn site_failovers(db: &ClusterDb, vm: Uuid) -> Option<u32> {
-    load(db, &count_key(vm))
+    FAILOVER_COUNTS.key(vm).get(db)
 }
 
 pub(crate) fn set_site_failovers(vm: Uuid, count: u32) -> Command {
-    Command::Property { key: count_key(vm), value: Some(count.to_string()) }
+    FAILOVER_COUNTS.key(vm).set(&count)
 }
 
 /// Set while another site has the VM.

@@ -1,22 +1,17 @@
 //! The sites that have replicas of each VM, however those were sent. A guard ends only with its VM, or by an administrator's command.
 
-use crate::snapshots::schedule::{IN_USE_KEY, Plan, load};
+use crate::snapshots::schedule::{IN_USE, Plan};
 use crate::{Backend, Result, names};
 use csv_api_client::model::{Problem, ProblemKind};
 use csv_cluster::db::{ClusterDb, Command};
 use csv_cluster::groups::manager::GroupView;
-use csv_cluster::groups::site_watch::{GUARD_KEY, WATCH_KEY, Watch, guard_key, guards, watch_key};
+use csv_cluster::groups::site_watch::{GUARDS, WATCHES, Watch, guards, watch_key};
 use csv_file_helper::replication::Destination;
-use serde::Serialize;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-fn storing(key: String, value: Option<&impl Serialize>) -> Command {
-    Command::Property { key, value: value.and_then(|value| serde_json::to_string(value).ok()) }
-}
-
 pub fn watches(db: &ClusterDb) -> impl Iterator<Item = Watch> {
-    db.properties_with(WATCH_KEY).filter_map(|(key, _)| load(db, key))
+    WATCHES.all(db).into_iter().map(|(_, watch)| watch)
 }
 
 /// The host to which a schedule replicates VMs.
@@ -61,11 +56,11 @@ pub fn adding(db: &ClusterDb, host: &str, vm: Uuid, now_unix_ms: u64) -> Vec<Com
         return Vec::new();
     }
     let watch = Watch { host: host.to_owned(), unix_ms: now_unix_ms, ..Watch::default() };
-    let first = [storing(watch_key(db, host), Some(&watch)), storing(IN_USE_KEY.to_owned(), Some(&true))];
+    let first = [watch_key(db, host).set(&watch), IN_USE.set(&true)];
     first
         .into_iter()
         .filter(|_| Watch::of(db, host).is_none())
-        .chain([storing(guard_key(vm), Some(&hosts))])
+        .chain([GUARDS.key(vm).set(&Vec::from_iter(hosts))])
         .collect()
 }
 
@@ -76,9 +71,8 @@ pub fn add(node: &dyn Backend, host: &str, vm: Uuid) -> Result<bool> {
 
 /// The commands that remove the guards of removed VMs.
 pub(super) fn pruning(db: &ClusterDb) -> Vec<Command> {
-    let used = BTreeSet::from_iter(names::machines(db).map(|vm| guard_key(db.vm_id(vm))));
-    let stale = db.properties_with(GUARD_KEY).filter(|(key, _)| !used.contains(*key));
-    stale.map(|(key, _)| Command::Property { key: key.clone(), value: None }).collect()
+    let used = BTreeSet::from_iter(names::machines(db).map(|vm| db.vm_id(vm).to_string()));
+    GUARDS.ids(db).filter(|id| !used.contains(*id)).map(|id| GUARDS.key(id).remove()).collect()
 }
 
 /// The commands that end the reports to a site, and the waits for it.
@@ -94,9 +88,9 @@ pub fn forgetting(db: &ClusterDb, host: &String) -> Result<Vec<Command>> {
     let without = |vm: Uuid| {
         let mut hosts = guards(db, vm);
         hosts.remove(hosts.iter().position(|other| other == host)?);
-        Some(storing(guard_key(vm), Some(&hosts).filter(|hosts| !hosts.is_empty())))
+        GUARDS.key(vm).update(db, Some(&hosts).filter(|hosts| !hosts.is_empty()))
     };
-    let watch = Watch::of(db, host).map(|_| Command::Property { key: watch_key(db, host), value: None });
+    let watch = watch_key(db, host).update(db, None);
     Ok(names::machines(db).filter_map(|vm| without(db.vm_id(vm))).chain(watch).collect())
 }
 
@@ -106,7 +100,7 @@ pub fn overriding(db: &ClusterDb, view: &GroupView) -> Vec<Command> {
     let ended = |watch| Watch { is_holding: false, is_unanswered: true, unix_ms: view.now_unix_ms, ..watch };
     watches(db)
         .filter(|watch| watch.holds(db, view))
-        .map(|watch| storing(watch_key(db, &watch.host), Some(&ended(watch))))
+        .map(|watch| watch_key(db, &watch.host).set(&ended(watch)))
         .collect()
 }
 

@@ -4,9 +4,9 @@
 //! where two networks have become one.
 
 use crate::Result;
-use crate::snapshots::schedule::load;
 use csv_api_client::model::{Problem, SiteMap, SiteMapEdit};
 use csv_cluster::db::ClusterDb;
+use csv_cluster::db::record::{Key, Table};
 use csv_vm::devices::VLAN_MAX;
 use csv_vm::references::Bridges;
 use ipnet::IpNet;
@@ -15,19 +15,16 @@ use std::net::IpAddr;
 use std::path::{Component, Path, PathBuf};
 use uuid::Uuid;
 
-pub const KEY: &str = "site-map";
+pub const OWN: Key<SiteMap> = Key::new("site-map");
+/// By the ID of a cluster that this one reports to.
+pub const OF_PEERS: Table<SiteMap> = Table::new("site-map.");
 const ENTRIES_MAX: usize = 256;
 
 type Entries = BTreeMap<String, String>;
 
 #[must_use]
 pub fn of(db: &ClusterDb) -> SiteMap {
-    load(db, KEY).unwrap_or_default()
-}
-
-/// The property with the map of a site that this cluster reports to.
-pub(super) fn key_of(cluster: Uuid) -> String {
-    format!("{KEY}.{cluster}")
+    OWN.get(db).unwrap_or_default()
 }
 
 fn kinds(map: &mut SiteMap) -> [&mut Entries; 4] {
@@ -58,7 +55,7 @@ pub fn inverted(mut map: SiteMap) -> SiteMap {
 /// The map for a copy that was made in another cluster.
 #[must_use]
 pub fn for_copy(db: &ClusterDb, cluster: Option<Uuid>) -> SiteMap {
-    merged(inverted(cluster.and_then(|cluster| load(db, &key_of(cluster))).unwrap_or_default()), of(db))
+    merged(inverted(cluster.and_then(|cluster| OF_PEERS.key(cluster).get(db)).unwrap_or_default()), of(db))
 }
 
 pub fn check_bridge(name: &str) -> Result<()> {

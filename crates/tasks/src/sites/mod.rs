@@ -53,7 +53,7 @@ pub fn give_up(node: &dyn Backend, id: Uuid, lost: &Lost) -> Result<()> {
         let _stopped_by_the_commands = node.control(&vm.name, "kill");
     }
     // A takeover may be completing.
-    node.order_unless_changed(&db, &[&custody::count_key(id)], commands).map(drop)
+    node.order_unless_changed(&db, &[custody::FAILOVER_COUNTS.key(id).name()], commands).map(drop)
 }
 
 /// Calls the API of the cluster that `ssh HOST csvctl` administers.

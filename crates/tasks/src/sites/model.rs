@@ -214,7 +214,10 @@ impl World {
             let value =
                 watch.renewed(db, &view, !self.has_link).map(|new| serde_json::json!(new).to_string());
             self.in_flight.push((1 - at, Message::Report(roster::of(db, self.now), self.now)));
-            site.apply(value.map(|value| Command::Property { key: watch_key(db, HOST), value: Some(value) }));
+            site.apply(value.map(|value| Command::Property {
+                key: watch_key(db, HOST).name().into(),
+                value: Some(value),
+            }));
         }
     }
 
@@ -264,7 +267,7 @@ impl World {
                 let new = Watch::of(&site.bed.db, HOST)
                     .and_then(|old| old.answered(&site.bed.db, &site.view(), sent, reply.is_taking_over));
                 let key = watch_key(&site.bed.db, HOST);
-                site.apply(new.map(|new| Command::Property { key, value: serde_json::to_string(&new).ok() }));
+                site.apply(new.map(|new| key.set(&new)));
             }
             Message::Take { set, count, from_set, is_failover } => {
                 if Arrival::of(&site.bed.db, VM).is_none_or(|arrival| arrival.set != set) {

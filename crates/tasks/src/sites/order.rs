@@ -3,6 +3,7 @@
 use super::records::VmRecord;
 use crate::{Backend, Result, edits, names};
 use csv_api_client::model::RosterVm;
+use csv_cluster::db::record::Table;
 use csv_cluster::db::{ClusterDb, Command, Resource};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -14,7 +15,7 @@ use uuid::Uuid;
 pub struct Unmet(pub BTreeSet<String>);
 
 impl VmRecord for Unmet {
-    const KEY: &'static str = "site-order.";
+    const TABLE: Table<Self> = Table::new("site-order.");
 }
 
 impl Unmet {
@@ -26,10 +27,8 @@ impl Unmet {
 
 /// The commands that put one entry back into a policy. One that the database would refuse, as for a cycle, stays aside.
 fn restoring(db: &ClusterDb) -> Option<Vec<Command>> {
-    let ids =
-        db.properties_with(Unmet::KEY).filter_map(|(key, _)| key.strip_prefix(Unmet::KEY)?.parse().ok());
     let entries =
-        ids.flat_map(|id| Unmet::of(db, id).unwrap_or_default().0.into_iter().map(move |name| (id, name)));
+        Unmet::all(db).into_iter().flat_map(|(id, unmet)| unmet.0.into_iter().map(move |name| (id, name)));
     entries.into_iter().find_map(|(id, name): (Uuid, String)| {
         let earlier = &db.resources.get(&name).filter(|other| other.is_machine())?.group;
         let (group, mut unmet) = (db.groups.get(&db.vm_by_id(id)?.group)?, Unmet::of(db, id)?);

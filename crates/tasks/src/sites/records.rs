@@ -1,7 +1,7 @@
 //! What a cluster records about each VM that has moved between sites. These are stored formats.
 
-use crate::snapshots::schedule::load;
 use csv_api_client::model::SiteMap;
+use csv_cluster::db::record::{self, Table};
 use csv_cluster::db::{ClusterDb, Command};
 use csv_file_helper::files::OwnFile;
 use csv_types::snapshot::Key;
@@ -10,27 +10,32 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use uuid::Uuid;
 
-/// A property whose name ends with the VM's ID.
+/// A record whose ID is that of a VM.
 pub trait VmRecord: Serialize + DeserializeOwned {
-    const KEY: &'static str;
+    const TABLE: Table<Self>;
 
     #[must_use]
-    fn key(vm: Uuid) -> String {
-        format!("{}{vm}", Self::KEY)
+    fn key(vm: Uuid) -> record::Key<Self> {
+        Self::TABLE.key(vm)
     }
 
     #[must_use]
     fn of(db: &ClusterDb, vm: Uuid) -> Option<Self> {
-        load(db, &Self::key(vm))
+        Self::key(vm).get(db)
+    }
+
+    #[must_use]
+    fn all(db: &ClusterDb) -> Vec<(Uuid, Self)> {
+        Self::TABLE.all(db).into_iter().filter_map(|(id, record)| Some((id.parse().ok()?, record))).collect()
     }
 
     fn stored(&self, vm: Uuid) -> Command {
-        Command::Property { key: Self::key(vm), value: serde_json::to_string(self).ok() }
+        Self::key(vm).set(self)
     }
 
     #[must_use]
     fn removed(vm: Uuid) -> Command {
-        Command::Property { key: Self::key(vm), value: None }
+        Self::key(vm).remove()
     }
 }
 
@@ -113,29 +118,31 @@ pub struct TestVm {
     pub files: Vec<OwnFile>,
 }
 
+const ORIGINS: &str = "site-origin.";
+
 impl VmRecord for Handover {
-    const KEY: &'static str = "site-handover.";
+    const TABLE: Table<Self> = Table::new("site-handover.");
 
     /// Level 11 kept the same fields in the [`Origin`].
     fn of(db: &ClusterDb, vm: Uuid) -> Option<Handover> {
-        [Handover::KEY, Origin::KEY].into_iter().find_map(|key| load(db, &format!("{key}{vm}")))
+        Handover::key(vm).get(db).or_else(|| Table::new(ORIGINS).key(vm).get(db))
     }
 }
 
 impl VmRecord for Lost {
-    const KEY: &'static str = "site-lost.";
+    const TABLE: Table<Self> = Table::new("site-lost.");
 }
 
 impl VmRecord for Origin {
-    const KEY: &'static str = "site-origin.";
+    const TABLE: Table<Self> = Table::new(ORIGINS);
 }
 
 impl VmRecord for Arrival {
-    const KEY: &'static str = "site-return.";
+    const TABLE: Table<Self> = Table::new("site-return.");
 }
 
 impl VmRecord for TestVm {
-    const KEY: &'static str = "site-test.";
+    const TABLE: Table<Self> = Table::new("site-test.");
 }
 
 impl Origin {

@@ -3,10 +3,10 @@
 //! A roster and its reply are complete, so they can be lost or repeated. One that arrives late is corrected by the next.
 
 use super::{guards, map, roster};
-use crate::snapshots::schedule::IN_USE_KEY;
+use crate::snapshots::schedule::IN_USE;
 use crate::{Backend, Result};
 use csv_api_client::model::{SiteRequest, SiteRoster, TakenVms};
-use csv_cluster::db::{ClusterDb, Command};
+use csv_cluster::db::ClusterDb;
 use csv_cluster::groups::site_watch::{RENEW_EVERY_MS, Watch, watch_key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,11 +46,13 @@ pub fn run(
     let (mut attempts, mut known) = (BTreeMap::<String, Attempt>::new(), None::<Duties>);
     loop {
         std::thread::sleep(POLL);
-        let leads = node.property(IN_USE_KEY).is_some()
+        let leads = node.load(&IN_USE).is_some()
             && node
                 .status()
                 .is_ok_and(|status| status.cut_off.is_none() && status.leader.as_ref() == Some(&status.node));
-        let Some((db, view)) = leads.then(|| node.db().ok().zip(node.view().ok())).flatten() else {
+        let intact = || node.db().ok().filter(|db| node.check_records(db).is_ok());
+        let Some((db, view)) = leads.then(intact).flatten().and_then(|db| Some((db, node.view().ok()?)))
+        else {
             (attempts, known) = Default::default();
             continue;
         };
@@ -84,7 +86,7 @@ pub fn run(
 fn take_leave(node: &Arc<dyn Backend>, db: &ClusterDb, host: String) {
     let (key, roster) = (watch_key(db, &host), SiteRoster { vms: Vec::new(), ..roster::of(db, 0) });
     // A new guard does not change the watch, but the next look adds that again.
-    if node.order(Command::Property { key, value: None }).is_ok() {
+    if node.order(key.remove()).is_ok() {
         let node = node.clone();
         let _only_once = std::thread::Builder::new()
             .name("roster".into())
@@ -110,7 +112,11 @@ fn exchange(node: &dyn Backend, host: &str, roster: &SiteRoster, limit_s: u32) -
     let reply: TakenVms = super::post(node, (host, "/v1/site-rosters"), roster, limit_s)?;
     let db = node.fresh_db()?;
     roster::taken(&reply, host).iter().try_for_each(|(id, lost)| super::give_up(node, *id, lost))?;
-    let map = reply.cluster.parse().ok().and_then(|cluster| node.to_store(&map::key_of(cluster), &reply.map));
+    let map = reply
+        .cluster
+        .parse::<uuid::Uuid>()
+        .ok()
+        .and_then(|id| node.to_store(&map::OF_PEERS.key(id), &reply.map));
     let view = node.view()?;
     let renewed =
         Watch::of(&db, host).and_then(|old| old.answered(&db, &view, sent_unix_ms, reply.is_taking_over));

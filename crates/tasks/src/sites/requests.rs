@@ -3,6 +3,7 @@
 
 use super::records::VmRecord;
 use csv_api_client::model::{BatchOutcome, RequestedVm, SiteRequest};
+use csv_cluster::db::record::Table;
 use csv_cluster::db::{ClusterDb, Command};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -19,13 +20,7 @@ pub struct Request {
 }
 
 impl VmRecord for Request {
-    const KEY: &'static str = "site-request.";
-}
-
-fn all(db: &ClusterDb) -> impl Iterator<Item = (Uuid, Request)> {
-    let ids =
-        db.properties_with(Request::KEY).filter_map(|(key, _)| key.strip_prefix(Request::KEY)?.parse().ok());
-    ids.filter_map(|id| Some((id, Request::of(db, id)?)))
+    const TABLE: Table<Self> = Table::new("site-request.");
 }
 
 impl Request {
@@ -44,8 +39,9 @@ impl Request {
 #[must_use]
 pub fn pending(db: &ClusterDb, cluster: Uuid) -> Vec<SiteRequest> {
     let mut by_task = BTreeMap::<String, SiteRequest>::new();
-    for (id, Request { task, trust, vm, .. }) in
-        all(db).filter(|(id, of)| of.cluster == cluster && Request::open(db, *id).is_some())
+    for (id, Request { task, trust, vm, .. }) in Request::all(db)
+        .into_iter()
+        .filter(|(id, of)| of.cluster == cluster && Request::open(db, *id).is_some())
     {
         let request = by_task.entry(task.clone()).or_insert_with(|| SiteRequest {
             id: task,
@@ -66,7 +62,8 @@ pub fn resolving(db: &ClusterDb, vm: Uuid, outcome: BatchOutcome) -> Option<Comm
 /// The commands that remove the requests of `task`, and those that have lapsed.
 #[must_use]
 pub fn withdrawing(db: &ClusterDb, task: &str) -> Vec<Command> {
-    all(db)
+    Request::all(db)
+        .into_iter()
         .filter(|(_, of)| of.task == task || !of.has_task(db))
         .map(|(id, _)| Request::removed(id))
         .collect()

@@ -9,16 +9,17 @@ use crate::edits::{is_active, is_wanted};
 use crate::kinds::Kind as _;
 use crate::kinds::recover_vm::RecoverVm;
 use crate::names::{self, uuid};
-use crate::snapshots::schedule::load;
 use csv_api_client::model::{RosterVm, SiteRoster, TakenVms};
+use csv_cluster::db::record::{Key, Table};
 use csv_cluster::db::{Claim, ClusterDb, Command, Resource};
 use csv_cluster::groups::site_watch;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-const VM_KEY: &str = "site-vm.";
-const REPORT_KEY: &str = "site-report.";
+pub const VMS: Table<Record> = Table::new("site-vm.");
+/// By the ID of a cluster: when it last reported, by this cluster's clock.
+pub const REPORTS: Table<u64> = Table::new("site-report.");
 /// The record of a removed VM stays at least this long, because its first replica may still be in transit.
 const REMOVED_MS_MIN: u64 = 7 * 24 * 3_600_000;
 
@@ -39,12 +40,13 @@ pub struct Peer {
     pub takes_requests: bool,
 }
 
-const PEER_KEY: &str = "site-peer.";
+/// By the ID of a cluster.
+pub const PEERS: Table<Peer> = Table::new("site-peer.");
 
 impl Peer {
     #[must_use]
     pub fn of(db: &ClusterDb, cluster: Uuid) -> Option<Peer> {
-        load(db, &format!("{PEER_KEY}{cluster}"))
+        PEERS.key(cluster).get(db)
     }
 }
 
@@ -150,17 +152,17 @@ pub fn tie_breaks(db: &ClusterDb, roster: &SiteRoster) -> Vec<Command> {
 /// When a cluster last reported, by this cluster's clock.
 #[must_use]
 pub fn reported_unix_ms(db: &ClusterDb, cluster: Uuid) -> Option<u64> {
-    load(db, &format!("{REPORT_KEY}{cluster}"))
+    REPORTS.key(cluster).get(db)
 }
 
 impl Record {
-    fn key(db: &ClusterDb, cluster: Uuid, id: Uuid) -> String {
-        format!("{VM_KEY}{}", db.adopted_id(&format!("{cluster}/{id}")))
+    fn key(db: &ClusterDb, cluster: Uuid, id: Uuid) -> Key<Record> {
+        VMS.key(db.adopted_id(&format!("{cluster}/{id}")))
     }
 
     #[must_use]
     pub fn all(db: &ClusterDb) -> Vec<Record> {
-        db.properties_with(VM_KEY).filter_map(|(key, _)| load(db, key)).collect()
+        VMS.all(db).into_iter().map(|(_, record)| record).collect()
     }
 
     /// True if it is kept only for as long as its VM has a replica.
@@ -192,13 +194,14 @@ pub fn accept(
     });
     let values = listed.into_iter().chain(removed).map(|record| {
         let is_kept = !record.is_expired(now_unix_ms) || has_replica(record.id);
-        (Record::key(db, record.cluster, record.id), serde_json::to_string(&record).ok().filter(|_| is_kept))
+        Record::key(db, record.cluster, record.id).update(db, is_kept.then_some(&record))
     });
     Ok(values
-        .chain([(format!("{PEER_KEY}{cluster}"), serde_json::to_string(&peer).ok())])
-        .chain([(format!("{REPORT_KEY}{cluster}"), Some(now_unix_ms.to_string()))])
-        .filter(|(key, value)| db.properties.get(key) != value.as_ref())
-        .map(|(key, value)| Command::Property { key, value })
+        .chain([
+            PEERS.key(cluster).update(db, Some(&peer)),
+            REPORTS.key(cluster).update(db, Some(&now_unix_ms)),
+        ])
+        .flatten()
         .collect())
 }
 

@@ -6,15 +6,15 @@ use super::roster::{Peer, Record};
 use super::{guards, plan};
 use crate::edits::{is_active, is_wanted};
 use crate::names;
-use crate::snapshots::schedule::load;
 use csv_api_client::model::{Alert, AlertKind, Severity, Site, SitePeer, SitePlace, SiteVm};
+use csv_cluster::db::record::Key;
 use csv_cluster::db::{ClusterDb, Resource};
 use csv_cluster::groups::manager::GroupView;
-use csv_cluster::groups::site_watch::{self, START_UNANSWERED_KEY, Watch};
+use csv_cluster::groups::site_watch::{self, START_UNANSWERED, Watch};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The host of the last failback.
-pub const FAILBACK_TO_KEY: &str = "site-failback-to";
+pub const FAILBACK_TO: Key<String> = Key::new("site-failback-to");
 pub(super) const START: &str =
     "Restore the SSH connection. If you are sure that no VM has failed over, run `csvctl site start`.";
 
@@ -69,8 +69,8 @@ pub fn of(db: &ClusterDb, view: &GroupView) -> Site {
     Site {
         peers: destinations.chain(sources).collect(),
         vms: names::machines(db).filter_map(with_home).collect(),
-        start_unanswered: db.properties.contains_key(START_UNANSWERED_KEY),
-        failback_to: load(db, FAILBACK_TO_KEY),
+        start_unanswered: START_UNANSWERED.exists(db),
+        failback_to: FAILBACK_TO.get(db),
     }
 }
 

@@ -23,12 +23,17 @@ fn failure(db: &ClusterDb, plan: &Plan) -> Option<(String, &'static str)> {
     let (name, spec) = (&plan.name, &plan.definition.spec);
     let wanted = [true, spec.replicate_to.is_some(), spec.backup_to.is_some()];
     if !db.has_room_for_property()
-        && plan.keys.iter().zip(wanted).any(|(key, is_wanted)| is_wanted && !db.properties.contains_key(key))
+        && plan
+            .keys
+            .names()
+            .into_iter()
+            .zip(wanted)
+            .any(|(key, is_wanted)| is_wanted && !db.properties.contains_key(key))
     {
         let text = format!(
             "Schedule {name} cannot record its work, because the cluster database has too many properties"
         );
-        Some((text, "Run `csvctl cluster update-level`, or remove schedules."))
+        Some((text, "Remove some schedules."))
     } else if let Some(why) = &plan.progress.error {
         Some((format!("Schedule {name} cannot take or prune its snapshots: {}", plan.about(why)), RETRIES))
     } else if plan.progress.has_emptied {
@@ -118,7 +123,7 @@ pub fn alerts(db: &ClusterDb, now_unix_ms: u64) -> Vec<Alert> {
             more => Alert { text: format!("{} (and {more} more VMs)", same[0].text), ..same[0].clone() },
         }));
     }
-    for difference in replicas::differences(db).into_values() {
+    for (_, difference) in replicas::DIFFERENCES.all(db) {
         let next =
             "Delete the replicas of that series, so that the next transfer is a full one, and verify again.";
         all.push(alert(AlertKind::CopyDamaged, &difference.subject, difference.text, next));

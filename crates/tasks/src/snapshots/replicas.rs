@@ -1,7 +1,6 @@
 //! Received snapshots: which are admitted and kept, and what a comparison with their sources has found (decision 074).
 
 use super::replica_set::{ReplicaSet, is_one_of_several, set_of};
-use super::schedule::load;
 use super::sets::{self, Inventory, Part};
 use super::store::Filter;
 use crate::sites::custody::is_stale;
@@ -9,18 +8,18 @@ use crate::worker::{COPY_LIMIT_S, in_helper};
 use crate::{Backend, Result, Running};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, Retention, Role, SnapshotOrigin};
+use csv_cluster::db::record::{Key, Table};
 use csv_cluster::db::{ClusterDb, Command};
 use csv_file_helper::files::Operation;
 use csv_file_helper::replication::{Comparison, Link, LinkJob};
 use csv_types::snapshot::{Label, VmLabel, check_name};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use uuid::Uuid;
 
 /// The IDs of the replicas that were last restored, oldest first.
-const RESTORED_KEY: &str = "restored-replicas";
+pub const RESTORED: Key<Vec<Uuid>> = Key::new("restored-replicas");
 const RESTORED_MAX: usize = 1024;
-const DIFFERENCE_KEY: &str = "replica-difference.";
+pub const DIFFERENCES: Table<Difference> = Table::new("replica-difference.");
 
 /// The label for a stream. Refuses one from a site that has lost the VM to this cluster.
 pub fn admit(db: &ClusterDb, origin: SnapshotOrigin) -> Result<Label> {
@@ -118,7 +117,7 @@ pub fn expired(
     rules: &Retention,
     now_unix_ms: u64,
 ) -> Result<Vec<Part>> {
-    let restored: Vec<Uuid> = load(db, RESTORED_KEY).unwrap_or_default();
+    let restored = RESTORED.get(db).unwrap_or_default();
     parts.retain(|part| is_same_series(part.label(), label) && !restored.contains(&part.label().id));
     let mut all = ReplicaSet::all(parts);
     all.truncate(all.iter().rposition(ReplicaSet::is_complete).map_or(0, |last| last + 1));
@@ -134,15 +133,15 @@ pub fn expired(
 
 /// Exempts a replica from retention, because the way back to its source begins with it.
 pub fn keep_restored(node: &dyn Backend, id: Uuid) -> Result<()> {
-    let mut restored: Vec<Uuid> = node.load(RESTORED_KEY).unwrap_or_default();
+    let mut restored = node.load(&RESTORED).unwrap_or_default();
     restored.retain(|other| *other != id);
     restored.push(id);
-    node.store(RESTORED_KEY, &&restored[restored.len().saturating_sub(RESTORED_MAX)..]).map(drop)
+    node.store(&RESTORED, &restored.split_off(restored.len().saturating_sub(RESTORED_MAX))).map(drop)
 }
 
 /// What the last comparison of a series with its replica has found.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Difference {
+pub struct Difference {
     /// The schedule, or the snapshot if it has none.
     pub(super) subject: String,
     pub(super) text: String,
@@ -150,17 +149,13 @@ pub(super) struct Difference {
     created_unix_ms: u64,
 }
 
-pub(super) fn differences(db: &ClusterDb) -> BTreeMap<String, Difference> {
-    let keys = db.properties.keys().filter(|key| key.starts_with(DIFFERENCE_KEY));
-    keys.filter_map(|key| Some((key.clone(), load(db, key)?))).collect()
-}
-
 /// The commands that forget the differences of a schedule or snapshot that is removed.
 pub fn forget_differences(db: &ClusterDb, subject: &str) -> Vec<Command> {
-    differences(db)
+    DIFFERENCES
+        .all(db)
         .into_iter()
         .filter(|(_, of)| of.subject == subject)
-        .map(|(key, _)| Command::Property { key, value: None })
+        .map(|(id, _)| DIFFERENCES.key(id).remove())
         .collect()
 }
 
@@ -178,18 +173,14 @@ pub fn verify(task: &Running, part: &Part, to: &str, mibps: Option<u32>) -> Resu
         in_helper(node, "", Operation::Replication(Box::new(job)), COPY_LIMIT_S)?;
     let subject = schedule.as_ref().unwrap_or(name).clone();
     let of_volume = if part.label().volumes.len() > 1 { format!("/{}", part.volume) } else { String::new() };
-    let key = format!(
-        "{DIFFERENCE_KEY}{}",
-        node.db()?.adopted_id(&format!("{subject}/{:?}/{to}{of_volume}", vm.as_ref().and_then(|vm| vm.id)))
+    let key = DIFFERENCES.key(
+        node.db()?.adopted_id(&format!("{subject}/{:?}/{to}{of_volume}", vm.as_ref().and_then(|vm| vm.id))),
     );
     if differing.is_empty() {
         let is_settled = |known: &Difference| {
             known.created_unix_ms == created_unix_ms || present && known.created_unix_ms < created_unix_ms
         };
-        node.load(&key)
-            .filter(is_settled)
-            .map(|_| node.order(Command::Property { key, value: None }))
-            .transpose()?;
+        node.load(&key).filter(is_settled).map(|_| node.order(key.remove())).transpose()?;
         return Ok(present
             .then_some(())
             .ok_or_else(|| Problem::not_found(format!("{to} has no replica of snapshot {name}"))));

@@ -2,7 +2,7 @@
 //! each copy, and what that owner's counts keep; the product knows only what it has recorded.
 
 use super::replicas;
-use super::schedule::{Definition, Plan, keys};
+use super::schedule::{DEFINITIONS, Definition, Plan};
 use super::sets::{Part, tests::part};
 use crate::backup_retention::{self, Pruner, tests::backup};
 use crate::backups::chain;
@@ -153,7 +153,7 @@ impl World {
         self.clusters[cluster]
             .db
             .properties
-            .insert(keys(name)[0].clone(), serde_json::json!(definition).to_string());
+            .insert(DEFINITIONS.key(name).name().to_owned(), serde_json::json!(definition).to_string());
     }
 
     fn snapshot(&mut self, cluster: usize, maker: u64, plan: Option<&Plan>) -> Part {
@@ -273,7 +273,7 @@ impl World {
             (0, _) | (_, None) => self.set(cluster, name),
             (1, Some(_)) => {
                 self.makers.remove(&(cluster, name.to_owned()));
-                self.clusters[cluster].db.properties.remove(&keys(name)[0]);
+                self.clusters[cluster].db.properties.remove(DEFINITIONS.key(name).name());
             }
             (2, _) => {
                 let (name, to) = (

@@ -6,6 +6,7 @@ use crate::sites::records::{TestVm, VmRecord};
 use crate::{Backend, Result, names, paths, retention};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, Retention, Schedule, ScheduleSpec};
+use csv_cluster::db::record::{Key, Table, removal};
 use csv_cluster::db::{Claim, ClusterDb, Command, Resource};
 use csv_types::snapshot::{Label, Owner};
 use serde::{Deserialize, Serialize};
@@ -14,15 +15,15 @@ use std::path::Path;
 use uuid::Uuid;
 
 /// Exists from the first schedule, backup or restore on: from then on, snapshots may have to be pruned.
-pub const IN_USE_KEY: &str = "snapshot-schedules";
-const DEFINITION_KEY: &str = "snapshot-schedule.";
-const PROGRESS_KEY: &str = "snapshot-progress.";
-const REPLICA_KEY: &str = "snapshot-replica.";
+pub const IN_USE: Key<bool> = Key::new("snapshot-schedules");
+/// By the name of a schedule.
+pub const DEFINITIONS: Table<Definition> = Table::new("snapshot-schedule.");
 /// When a run was last requested. An interval begins then.
-const RUN_KEY: &str = "snapshot-run.";
-const BACKUPS_KEY: &str = "snapshot-backups.";
-/// The progress, the replica and the backups of one VM in a schedule for several.
-const MEMBER_KEYS: [&str; 3] = ["vm-progress.", "vm-replica.", "vm-backups."];
+pub const RUNS: Table<u64> = Table::new("snapshot-run.");
+pub const OF_SCHEDULES: StateTables =
+    StateTables::new(["snapshot-progress.", "snapshot-replica.", "snapshot-backups."]);
+/// For each VM of a schedule that has several.
+pub const OF_MEMBERS: StateTables = StateTables::new(["vm-progress.", "vm-replica.", "vm-backups."]);
 const ERROR_CHARS_MAX: usize = 500;
 const VERIFY_MIBPS: u32 = 100;
 const BACKUP_RETRY_MS_MAX: u64 = 15 * 60_000;
@@ -116,32 +117,67 @@ pub struct Plan {
     pub backups: Option<Backups>,
     pub owner: Owner,
     pub run_unix_ms: Option<u64>,
-    /// The properties that hold `progress`, `replica` and `backups`.
-    pub keys: [String; 3],
+    pub keys: StateKeys,
 }
 
-/// The properties of a schedule: its definition, its progress, its replica and its backups.
-pub fn keys(name: &str) -> [String; 4] {
-    [DEFINITION_KEY, PROGRESS_KEY, REPLICA_KEY, BACKUPS_KEY].map(|prefix| format!("{prefix}{name}"))
+/// Where the states of plans are stored.
+#[derive(Debug)]
+pub struct StateTables {
+    pub progress: Table<Progress>,
+    pub replica: Table<Replica>,
+    pub backups: Table<Backups>,
 }
 
+#[derive(Debug, Clone, PartialEq)]
+pub struct StateKeys {
+    pub progress: Key<Progress>,
+    pub replica: Key<Replica>,
+    pub backups: Key<Backups>,
+}
+
+impl StateTables {
+    const fn new([progress, replica, backups]: [&'static str; 3]) -> StateTables {
+        StateTables {
+            progress: Table::new(progress),
+            replica: Table::new(replica),
+            backups: Table::new(backups),
+        }
+    }
+
+    #[must_use]
+    pub fn keys(&self, id: &str) -> StateKeys {
+        StateKeys {
+            progress: self.progress.key(id),
+            replica: self.replica.key(id),
+            backups: self.backups.key(id),
+        }
+    }
+}
+
+impl StateKeys {
+    pub(super) fn names(&self) -> [&str; 3] {
+        [self.progress.name(), self.replica.name(), self.backups.name()]
+    }
+
+    fn removals(&self, db: &ClusterDb) -> Vec<Command> {
+        self.names().into_iter().filter(|name| db.properties.contains_key(*name)).map(removal).collect()
+    }
+}
+
+/// The commands that remove a schedule's own records.
 #[must_use]
-pub fn run_key(name: &str) -> String {
-    format!("{RUN_KEY}{name}")
+pub fn removing(db: &ClusterDb, name: &str) -> Vec<Command> {
+    let own = [DEFINITIONS.key(name).update(db, None), RUNS.key(name).update(db, None)];
+    own.into_iter().flatten().chain(OF_SCHEDULES.keys(name).removals(db)).collect()
 }
 
-pub(crate) fn load<T: serde::de::DeserializeOwned>(db: &ClusterDb, key: &str) -> Option<T> {
-    serde_json::from_str(db.properties.get(key)?).ok()
-}
-
-/// The properties of VMs that no schedule covers any more.
-pub(super) fn stale_keys(db: &ClusterDb, plans: &[Plan]) -> Vec<String> {
-    let used = BTreeSet::from_iter(plans.iter().flat_map(|plan| &plan.keys));
-    db.properties
-        .keys()
-        .filter(|key| MEMBER_KEYS.iter().any(|prefix| key.starts_with(prefix)) && !used.contains(key))
-        .cloned()
-        .collect()
+/// The commands that remove the records of VMs that no schedule covers any more.
+pub(super) fn pruning(db: &ClusterDb, plans: &[Plan]) -> Vec<Command> {
+    let (used, StateTables { progress, replica, backups }) =
+        (BTreeSet::from_iter(plans.iter().map(Plan::id)), OF_MEMBERS);
+    let ids = BTreeSet::from_iter(progress.ids(db).chain(replica.ids(db)).chain(backups.ids(db)));
+    let all = ids.into_iter().map(|id| OF_MEMBERS.keys(id));
+    all.filter(|keys| !used.contains(keys.progress.name())).flat_map(|keys| keys.removals(db)).collect()
 }
 
 /// The commands that make each schedule that covers a file at `from` cover it at `to`, with a note for each. Otherwise its new
@@ -183,7 +219,7 @@ pub fn following(
             Some(target) if volumes.contains(target) => "it replicates to that volume",
             Some(_) | None => {
                 edits.extend(
-                    node.to_store(&keys(&name)[0], &definition)
+                    node.to_store(&DEFINITIONS.key(&name), &definition)
                         .map(|edit| (edit, format!("schedule {name} now covers {new}"))),
                 );
                 continue;
@@ -200,18 +236,17 @@ pub fn following(
 }
 
 impl Plan {
-    fn load(db: &ClusterDb, name: &str, definition: Definition, keys: [String; 3]) -> Plan {
+    fn load(db: &ClusterDb, name: &str, definition: Definition, keys: StateKeys) -> Plan {
         let id = definition.id.unwrap_or_else(|| db.adopted_id(&format!("schedule/{name}")));
         let owner = Owner::Schedule { cluster: db.id, id, name: name.to_owned() };
         let backups = definition.spec.backup_to.clone().zip(definition.vm_id).map(|(directory, vm)| {
-            let own =
-                load::<Backups>(db, &keys[2]).filter(|own| (&own.directory, own.vm) == (&directory, vm));
+            let own = keys.backups.get(db).filter(|own| (&own.directory, own.vm) == (&directory, vm));
             own.unwrap_or(Backups { directory, vm, ..Backups::default() })
         });
         let target = definition.spec.replicate_to.clone().unwrap_or_default();
-        let replica = load::<Replica>(db, &keys[1]).filter(|replica| replica.target == target);
+        let replica = keys.replica.get(db).filter(|replica| replica.target == target);
         let (progress, replica) = (
-            load(db, &keys[0]).unwrap_or_default(),
+            keys.progress.get(db).unwrap_or_default(),
             replica.unwrap_or(Replica { target, ..Replica::default() }),
         );
         Plan {
@@ -221,14 +256,13 @@ impl Plan {
             replica,
             backups,
             owner,
-            run_unix_ms: load(db, &run_key(name)),
+            run_unix_ms: RUNS.key(name).get(db),
             keys,
         }
     }
 
     pub fn named(db: &ClusterDb, name: &str) -> Option<Plan> {
-        let [definition, own_keys @ ..] = keys(name);
-        let mut definition: Definition = load(db, &definition)?;
+        let mut definition = DEFINITIONS.key(name).get(db)?;
         definition.vm_id = definition.vm_id.or(definition.spec.vm.as_ref().map(|vm| db.adopted_id(vm)));
         if let Some(vm) = definition.vm_id.and_then(|id| db.vm_by_id(id)) {
             definition.spec.vm = Some(vm.name.clone());
@@ -239,11 +273,11 @@ impl Plan {
                 current.remove(id).into_iter().for_each(|now| name.clone_from(now));
             }
         }
-        Some(Plan::load(db, name, definition, own_keys))
+        Some(Plan::load(db, name, definition, OF_SCHEDULES.keys(name)))
     }
 
     pub fn all(db: &ClusterDb) -> Vec<Plan> {
-        db.properties.keys().filter_map(|key| Plan::named(db, key.strip_prefix(DEFINITION_KEY)?)).collect()
+        DEFINITIONS.ids(db).filter_map(|name| Plan::named(db, name)).collect()
     }
 
     /// What takes snapshots: the schedule itself, or its part for each VM. `only` selects one VM.
@@ -272,12 +306,7 @@ impl Plan {
                 vm_ids: Vec::new(),
                 id: *own_id,
             };
-            Some(Plan::load(
-                db,
-                &self.name,
-                definition,
-                MEMBER_KEYS.map(|prefix| format!("{prefix}{digest}")),
-            ))
+            Some(Plan::load(db, &self.name, definition, OF_MEMBERS.keys(&digest.to_string())))
         };
         names::machines(db).filter_map(member).collect()
     }
@@ -290,7 +319,7 @@ impl Plan {
     }
 
     pub fn id(&self) -> &str {
-        &self.keys[0]
+        self.keys.progress.name()
     }
 
     /// What identifies it in the record of a task.
@@ -326,8 +355,13 @@ impl Plan {
     }
 
     /// The command that stores a part of its state, unless the schedule has been removed.
-    pub(crate) fn recording(&self, node: &dyn Backend, key: &str, value: &impl Serialize) -> Option<Command> {
-        let definition: Definition = node.load(&keys(&self.name)[0])?;
+    pub(crate) fn recording<T: Serialize + serde::de::DeserializeOwned>(
+        &self,
+        node: &dyn Backend,
+        key: &Key<T>,
+        value: &T,
+    ) -> Option<Command> {
+        let definition = node.load(&DEFINITIONS.key(&self.name))?;
         node.to_store(key, value).filter(|_| definition.id == self.definition.id)
     }
 
@@ -357,7 +391,7 @@ impl Plan {
             replication_error: first(&|plan| plan.replica.error.clone()),
             backed_up_unix_ms: oldest(&|plan| plan.backup_state(db)?.last_unix_ms),
             backup_error: first(&|plan| plan.backup_state(db)?.error),
-            revision: crate::property_revision(db, &keys(&self.name)[0]),
+            revision: crate::property_revision(db, DEFINITIONS.key(&self.name).name()),
             name: self.name,
             spec: self.definition.spec,
         }
@@ -521,7 +555,7 @@ pub(crate) mod tests {
             ..ScheduleSpec::default()
         };
         let definition = Definition { spec, ..Definition::default() };
-        let [_, keys @ ..] = keys("h");
+        let keys = OF_SCHEDULES.keys("h");
         Plan {
             run_unix_ms: None,
             name: "h".into(),
@@ -566,7 +600,9 @@ pub(crate) mod tests {
     fn a_schedule_for_all_vms_follows_new_and_removed_ones() {
         let (mut bed, mut definition) = (csv_node_tools::testbed::Bed::nodes(1), hourly().definition);
         definition.spec.all_vms = Some(true);
-        bed.db.properties.insert(keys("h")[0].clone(), serde_json::json!(definition).to_string());
+        bed.db
+            .properties
+            .insert(DEFINITIONS.key("h").name().to_owned(), serde_json::json!(definition).to_string());
         ["a", "b"].into_iter().for_each(|name| bed.machine(name, 1));
         let mut members = Plan::all_members(&bed.db);
         members.sort_by_key(Plan::prefix);
@@ -576,7 +612,7 @@ pub(crate) mod tests {
         );
         bed.db.properties.extend(members.iter().map(|plan| (plan.id().to_owned(), "{}".to_owned())));
         bed.db.resources.remove("a");
-        assert_eq!(stale_keys(&bed.db, &Plan::all_members(&bed.db)), [members[0].id()]);
+        assert_eq!(pruning(&bed.db, &Plan::all_members(&bed.db)), [removal(members[0].id())]);
         assert_eq!([0, 1].map(|at| members[at].reference().find(&bed.db)), [None, Some(members[1].clone())]);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::due::{Situation, Work};
 use super::schedule::tests::hourly;
-use super::schedule::{Definition, Plan, Progress, following, keys};
+use super::schedule::{DEFINITIONS, Definition, Plan, Progress, following};
 use super::sets::{self, tests::part};
 use super::testbed::Leader;
 use super::undo::{self, UndoSnapshot};
@@ -33,7 +33,12 @@ fn make_room(leader: &Arc<Leader>, volume: &str, bytes: u64) {
 fn edit(leader: &Leader, change: impl FnOnce(&mut Definition)) {
     let mut definition = leader.plan().definition;
     change(&mut definition);
-    leader.bed.lock().db.properties.insert(keys("h")[0].clone(), json!(definition).to_string());
+    leader
+        .bed
+        .lock()
+        .db
+        .properties
+        .insert(DEFINITIONS.key("h").name().to_owned(), json!(definition).to_string());
 }
 
 #[test]
@@ -57,7 +62,7 @@ fn a_new_schedule_with_an_old_name_takes_its_own_snapshot_and_prunes_no_other() 
     let leader = leader();
     take(&leader).unwrap();
     let before = leader.names();
-    leader.bed.lock().db.properties.remove(&keys("h")[1]);
+    leader.bed.lock().db.properties.remove("snapshot-progress.h");
     edit(&leader, |definition| (definition.id, definition.spec.keep) = (Some(Uuid::from_u128(0xabcd)), 1));
     take(&leader).unwrap();
     assert_eq!(leader.names(), [&before[..], &[format!("{}-abcd", before[1])]].concat());
@@ -204,13 +209,13 @@ fn with_backups(schedules: &[(&str, std::ops::Range<u32>)]) -> Bed {
             ..ScheduleSpec::default()
         };
         bed.db.properties.insert(
-            keys(name)[0].clone(),
+            DEFINITIONS.key(name).name().to_owned(),
             json!(Definition { spec, vm_ids, ..Definition::default() }).to_string(),
         );
     }
     for plan in Plan::all_members(&bed.db) {
         let progress = Progress { first_unix_ms: Some(0), slot_unix_ms: Some(0), ..Progress::default() };
-        bed.db.properties.insert(plan.keys[0].clone(), json!(progress).to_string());
+        bed.db.properties.insert(plan.id().to_owned(), json!(progress).to_string());
     }
     bed.db.properties.insert("backup-targets".into(), json!(["/nas", "/disk"]).to_string());
     bed
@@ -242,10 +247,10 @@ fn begin_backups(bed: &Bed, running: &mut Operations, node: u32) -> Vec<String> 
 #[test]
 fn backups_are_spread_over_the_nodes_and_a_hanging_target_delays_only_its_own() {
     let (mut bed, mut running) = (with_backups(&[("nas", 0..30), ("disk", 30..33)]), Operations::default());
-    let backups_of_disk = bed.db.properties.remove(&keys("disk")[0]).unwrap();
+    let backups_of_disk = bed.db.properties.remove(DEFINITIONS.key("disk").name()).unwrap();
     assert_eq!([1, 2, 3].map(|node| begin_backups(&bed, &mut running, node).len()), [2; 3]);
     running.running.values_mut().for_each(|task| task.stage.is_stalled = true);
-    bed.db.properties.insert(keys("disk")[0].clone(), backups_of_disk);
+    bed.db.properties.insert(DEFINITIONS.key("disk").name().to_owned(), backups_of_disk);
     assert_eq!(
         [1, 2, 3].map(|node| begin_backups(&bed, &mut running, node)),
         [["vm0030"], ["vm0031"], ["vm0032"]]
@@ -264,7 +269,7 @@ fn the_database_has_room_for_three_schedules_of_a_thousand_vms() {
     let mut bed = Bed::nodes(1);
     bed.db.properties.extend((0..9000).map(|number| (number.to_string(), String::new())));
     bed.ok(Command::Property { key: "one-more".into(), value: Some(String::new()) });
-    bed.db.properties.insert(keys("h")[0].clone(), json!(hourly().definition).to_string());
+    bed.db.properties.insert(DEFINITIONS.key("h").name().to_owned(), json!(hourly().definition).to_string());
     assert_eq!(super::alerts(&bed.db, 0), []);
     let room = csv_cluster::db::PROPERTIES_MAX;
     bed.db.properties.extend((9000..room).map(|number| (number.to_string(), String::new())));

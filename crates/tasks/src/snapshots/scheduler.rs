@@ -14,7 +14,7 @@ use crate::sites::custody;
 use crate::{Backend, Result};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::Role;
-use csv_cluster::db::{ClusterDb, Command};
+use csv_cluster::db::ClusterDb;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -60,9 +60,10 @@ pub fn run(node: &Arc<dyn Backend>, full_volumes: impl Fn() -> Vec<(String, u64)
 
 /// Whether this node leads, unless there is nothing to do. Until then, polling needs no copy of the database.
 fn role(node: &dyn Backend) -> Result<Option<bool>> {
-    if node.property(schedule::IN_USE_KEY).is_none() {
+    if node.load(&schedule::IN_USE).is_none() {
         return Ok(None);
     }
+    node.check_records(&*node.db()?)?;
     let status = node.status()?;
     Ok(status.cut_off.is_none().then(|| status.leader.as_ref() == Some(&status.node)))
 }
@@ -83,9 +84,7 @@ impl Scheduler<'_> {
             Plan::all(&db).into_iter().filter(|plan| leads || plan.definition.spec.backup_to.is_some());
         let plans = Vec::from_iter(schedules.flat_map(|plan| plan.members(&db, None)));
         if leads {
-            let stale = schedule::stale_keys(&db, &plans)
-                .into_iter()
-                .map(|key| Command::Property { key, value: None });
+            let stale = schedule::pruning(&db, &plans).into_iter();
             let _retried = node.order_all(&db, stale.take(TASKS_MAX).collect());
         }
         self.attempts.retain(|_, (_, at)| at.elapsed() < 100 * RETRY);

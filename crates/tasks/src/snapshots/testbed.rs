@@ -1,7 +1,7 @@
 //! A leader whose volumes are lists of snapshots in memory, for tests.
 
 use super::schedule::tests::hourly;
-use super::schedule::{Plan, keys};
+use super::schedule::{DEFINITIONS, Plan};
 use super::sets::tests::part;
 use crate::kinds::Kind;
 use crate::{Backend, Result, runner, tasks};
@@ -41,7 +41,7 @@ impl Leader {
         bed.db.volumes.values_mut().for_each(|volume| volume.fs = "xfs".into());
         let config = NodeFile::parse("[local]\nnode = 'n1'").unwrap().local;
         definition.spec.paths = vec![config.mount_dir.join("A/d").display().to_string()];
-        bed.db.properties.insert(keys("h")[0].clone(), json!(definition).to_string());
+        bed.db.properties.insert(DEFINITIONS.key("h").name().to_owned(), json!(definition).to_string());
         let snapshots = (1..=4u64).map(|number| {
             let mut snapshot = part("A", &format!("s{number}"), number.into()).snapshot;
             (snapshot.label.schedule, snapshot.label.created_unix_ms) = (Some("h".into()), number);

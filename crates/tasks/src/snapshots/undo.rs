@@ -1,22 +1,23 @@
 //! The snapshots in which restores keep what they replace. The database has the time at which each expires, so that no volume must be
 //! searched for them.
 
-use super::schedule::{IN_USE_KEY, load};
+use super::schedule::IN_USE;
 use super::sets::{self, Inventory};
 use super::store::{Filter, Store};
 use crate::{Backend, Result, Running};
-use csv_cluster::db::{Claim, ClusterDb, Command};
+use csv_cluster::db::record::{Key, Table};
+use csv_cluster::db::{Claim, ClusterDb};
 use csv_types::snapshot::Request;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const KEPT_DAYS: u64 = 7;
 const DAY_MS: u64 = 86_400_000;
-/// With the ID of the restore.
-const KEY: &str = "undo-snapshot.";
+/// By the ID of the restore.
+pub const UNDO_SNAPSHOTS: Table<UndoSnapshot> = Table::new("undo-snapshot.");
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct UndoSnapshot {
-    key: String,
+    key: Key<UndoSnapshot>,
     pub(crate) name: String,
     pub(crate) volumes: Vec<String>,
     pub(crate) expires_unix_ms: u64,
@@ -28,8 +29,10 @@ pub struct UndoSnapshot {
 }
 
 pub(super) fn expired(db: &ClusterDb, now_unix_ms: u64) -> Vec<UndoSnapshot> {
-    let keys = db.properties_with(KEY).map(|(key, _)| key);
-    keys.filter_map(|key| load::<UndoSnapshot>(db, key))
+    UNDO_SNAPSHOTS
+        .all(db)
+        .into_iter()
+        .map(|(_, undo)| undo)
         .filter(|undo| undo.expires_unix_ms <= now_unix_ms)
         .collect()
 }
@@ -40,7 +43,7 @@ impl UndoSnapshot {
         let (now_unix_ms, prefix) = (task.view()?.now_unix_ms, vm.map(super::vm::prefix).unwrap_or_default());
         let name = format!("{prefix}undo-{}-{}", super::stamp(now_unix_ms), &task.id()[..4]);
         Ok(UndoSnapshot {
-            key: format!("{KEY}{}", task.id()),
+            key: UNDO_SNAPSHOTS.key(task.id()),
             name,
             volumes,
             expires_unix_ms: now_unix_ms + KEPT_DAYS * DAY_MS,
@@ -55,7 +58,7 @@ impl UndoSnapshot {
 
     /// Precedes the snapshot, so that it expires whatever happens to its task.
     pub(crate) fn record(&self, node: &dyn Backend) -> Result<()> {
-        node.store(IN_USE_KEY, &true).and_then(|_| node.store(&self.key, self)).map(drop)
+        node.store(&IN_USE, &true).and_then(|_| node.store(&self.key, self)).map(drop)
     }
 
     fn inventory(&self, task: &Running, db: &ClusterDb) -> Inventory {
@@ -81,7 +84,7 @@ impl UndoSnapshot {
     /// Deletes it. If it is held, being read or unavailable, that is tried again in a day.
     pub(crate) fn delete(&self, task: &Running) -> Result<()> {
         let db = task.node().fresh_db()?;
-        if !db.properties.contains_key(&self.key) {
+        if !self.key.exists(&db) {
             return Ok(());
         }
         let inventory = self.inventory(task, &db);
@@ -94,7 +97,7 @@ impl UndoSnapshot {
         let is_gone = !is_held && sets::prune(task, &parts, &ids)? == ids.len() && unavailable.is_empty();
         let later = UndoSnapshot { expires_unix_ms: task.view()?.now_unix_ms + DAY_MS, ..self.clone() };
         task.commit_with(match is_gone {
-            true => Some(Command::Property { key: self.key.clone(), value: None }),
+            true => Some(self.key.remove()),
             false => task.node().to_store(&self.key, &later),
         });
         Ok(())

@@ -1,6 +1,8 @@
 //! The names of all properties that belong to a volume. They are part of the database format.
 
-use csv_types::NodeId;
+use crate::db::Growth;
+use crate::db::record::Kind;
+use csv_types::{LifeSign, NodeId};
 
 macro_rules! keys {
     ($($(#[$doc:meta])* $visibility:vis $function:ident = $suffix:literal;)*) => {$(
@@ -37,6 +39,19 @@ keys! {
     /// Requests that all nodes read the size of the LUN. It stays, with a new value for each request, so that nodes that return
     /// read it too.
     pub rescan_key = "rescan";
+}
+
+/// Those that hold more than free text.
+#[must_use]
+pub fn kinds() -> [Kind; 6] {
+    [
+        Kind::list::<u32>(redirect_nodes_key("*")),
+        Kind::parsed::<u64>(well_key("*")),
+        Kind::parsed::<u64>(times_failed_key("*")),
+        Kind::parsed::<u64>(trimmed_key("*")),
+        Kind::parsed::<LifeSign>(sign_key("*")),
+        Kind::parsed::<Growth>(grow_key("*")),
+    ]
 }
 
 /// A node's reply to [`rescan_key`]: the request's value, then the size of the LUN there (0 without a path) and by how much the
