@@ -38,13 +38,14 @@ pub(crate) struct Facts {
     pub(crate) tasks: csv_cluster::db::Operations,
     /// See [`crate::images`].
     pub(crate) image_alerts: Vec<Alert>,
+    pub(crate) record_alerts: Vec<Alert>,
     pub(crate) guests: crate::guests::Statuses,
     /// Absent while csv-web is off.
     pub(crate) certificate_ends_unix_ms: Option<u64>,
     pub(crate) redirected_after_s: u64,
 }
 
-fn alert(kind: AlertKind, subject: &str, text: String, next: &str) -> Alert {
+pub(crate) fn alert(kind: AlertKind, subject: &str, text: String, next: &str) -> Alert {
     let severity = if kind <= AlertKind::VolumeStalled { Severity::Error } else { Severity::Warning };
     Alert { kind, subject: subject.to_owned(), severity, text, next: next.to_owned(), pending: false }
 }
@@ -100,6 +101,7 @@ impl Facts {
             self.restarts(),
             service::halted_guests(self),
             self.image_alerts.clone(),
+            self.record_alerts.clone(),
             damage::alerts(&self.db),
             hosts::alerts(self),
             self.blocked_tasks(),
@@ -387,6 +389,7 @@ mod tests {
             view: bed.view(),
             rows,
             image_alerts: Vec::new(),
+            record_alerts: Vec::new(),
             guests: BTreeMap::new(),
             tasks: Default::default(),
             certificate_ends_unix_ms: None,

@@ -28,6 +28,7 @@ mod ports;
 mod provider_sessions;
 mod recipients;
 mod recorder;
+pub mod records;
 #[cfg(test)]
 mod reference;
 mod restarts;

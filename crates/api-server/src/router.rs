@@ -391,7 +391,9 @@ async fn serve(
         let call = admit(own, peer, route, &parts, &names)?;
         let is_current = !route.needs_current_state() || call.node().ask(CatchUpBriefly {}).is_ok();
         let holds = |()| call.revision.map_or(Ok(()), |_| call.fresh_db().map(drop));
-        let checked = permit(&call.session, call.needs).and_then(holds);
+        let checked = permit(&call.session, call.needs)
+            .and_then(holds)
+            .and_then(|()| crate::records::check(call.node(), route.at));
         let mut reply =
             checked.and_then(|()| handler(&call)).map_err(|problem| call.node.effects.settle(problem));
         let is_unchanged = matches!(reply, Ok(Reply::Change(Change { changed: false, .. })));

@@ -95,6 +95,10 @@ fn of_cluster(router: &mut Router) {
     router.change(administer("PUT /v1/cluster", "Create a cluster on this host, or join one."), cluster::put);
     router.one(read("GET /v1/status", "Get the state of membership and consensus."), cluster::status);
     router.one(administer("GET /v1/database", "Dump the database, without secrets."), cluster::database);
+    router.at_once(
+        administer("DELETE /v1/database/{name}", "Discard a damaged record."),
+        crate::records::discard,
+    );
     router.one(administer("POST /v1/backup", "Back up the database, with its secrets."), cluster::backup);
     router.at_once(administer("POST /v1/feature-level", "Raise the feature level."), level::raise);
     router.at_once(

@@ -36,6 +36,7 @@ impl Sockets {
 /// # Errors
 /// A socket or a thread cannot be made.
 pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
+    *node.ledger().records.lock() = csv_cluster::db::record::RecordCheck::new(crate::records::kinds());
     let api = Arc::new(Api {
         node,
         access: Default::default(),

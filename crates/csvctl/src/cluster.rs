@@ -118,6 +118,11 @@ pub(crate) enum ClusterCommand {
 pub(crate) enum DbCommand {
     /// Print the database as JSON, without secrets, command lines and environment values.
     Dump,
+    /// Delete a record that the alert `record-damaged` names. The cluster then acts as if it had never existed.
+    Discard {
+        /// Name of the record.
+        record: String,
+    },
 }
 
 pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyhow::Result<()> {
@@ -180,8 +185,14 @@ pub(crate) fn run(command: ClusterCommand, target: &Target, json: bool) -> anyho
     }
 }
 
-pub(crate) fn run_db(DbCommand::Dump: &DbCommand, api: &Api) -> anyhow::Result<()> {
-    output::json(&api.get::<Output>("/v1/database")?.output)
+pub(crate) fn run_db(command: &DbCommand, api: &Api) -> anyhow::Result<()> {
+    match command {
+        DbCommand::Dump => output::json(&api.get::<Output>("/v1/database")?.output),
+        DbCommand::Discard { record } => {
+            api.order("DELETE", &crate::api::path("database", record, ""), &())?;
+            api.show(&serde_json::json!({ "record": record }), || format!("Discarded {record}."))
+        }
+    }
 }
 
 fn status(api: &Api) -> anyhow::Result<()> {

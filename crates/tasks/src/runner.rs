@@ -300,6 +300,9 @@ impl Driver<'_> {
         let Some((rule, mut kind)) = known else {
             return self.retry(record, &Problem::internal("the task's record is from another release"));
         };
+        if let Ok(Err(problem)) = task.db().map(|db| task.node().check_records(&db)) {
+            return self.retry(record, &problem);
+        }
         self.attempted.get_or_insert_with(Instant::now);
         let event = self.event.take().unwrap_or_else(|| run(task, &mut kind, rule));
         // The step may have amended the record.

@@ -285,6 +285,7 @@ pub enum AlertKind {
     NoMajority,
     VolumeDown,
     VolumeDamaged,
+    RecordDamaged,
     NodeDown,
     GroupFailed,
     ImageDeleted,

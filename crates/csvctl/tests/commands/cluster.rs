@@ -38,6 +38,30 @@ fn remove_and_delete_are_the_same() {
 }
 
 #[test]
+fn each_kind_of_damaged_record_raises_an_alert_and_refuses_changes() {
+    let cluster = Cluster::new();
+    let kinds = csv_api_server::records::kinds();
+    let mut keys = Vec::from_iter(kinds.iter().map(|kind| kind.pattern.replace('*', "a/b")));
+    cluster
+        .node
+        .change(|bed| bed.db.properties.extend(keys.iter().map(|key| (key.clone(), "{secret".into()))));
+    let alerts = cluster.json("alert list");
+    assert!(!alerts.to_string().contains("{secret"));
+    cluster.ok("vm stop vm --no-wait");
+    keys.sort();
+    for key in &keys {
+        let is_its =
+            |alert: &serde_json::Value| alert["kind"] == "record-damaged" && alert["subject"] == **key;
+        assert!(alerts.as_array().unwrap().iter().any(is_its), "{key}");
+        cluster.refuses(1, "vm start vm --no-wait", &format!("csvctl db discard {key}"));
+        cluster.ok(&format!("db discard {key}"));
+    }
+    cluster.ok("network use data 10.0.1.0/24");
+    cluster.refuses(1, "db discard network.data", "no damaged record");
+    cluster.ok("vm start vm --no-wait");
+}
+
+#[test]
 fn mistakes_are_refused() {
     let cluster = Cluster::new();
     cluster.ok("network use data 10.0.1.0/24");

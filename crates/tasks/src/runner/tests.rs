@@ -149,6 +149,21 @@ fn a_blocked_operation_keeps_its_vm_stopped_until_it_finishes_or_is_abandoned() 
 }
 
 #[test]
+fn a_task_waits_while_a_record_is_damaged() {
+    let [leader, _] = nodes();
+    let kinds = vec![crate::backups::TARGETS.kind()];
+    *leader.ledger().records.lock() = csv_cluster::db::record::RecordCheck::new(kinds);
+    set(&leader, "backup-targets", "{");
+    let id = start(&leader);
+    while leader.bed.lock().db.operations.running[&id].stage.obstacle.is_none() {
+        std::thread::yield_now();
+    }
+    assert!(groups(&leader).is_empty());
+    set(&leader, "backup-targets", "[]");
+    assert_eq!(leader.ended(&id).state, TaskState::Done);
+}
+
+#[test]
 fn the_property_of_an_interrupted_format_is_removed() {
     let [leader, _] = nodes();
     set(&leader, "formatting.n2", "1");
