@@ -4,7 +4,7 @@ use crate::{Backend, Result, Sockets};
 use csv_api_client::model::{ClusterStatus, Problem};
 pub use csv_cluster::db;
 use csv_cluster::groups::manager::GroupView;
-use csv_node_tools::request::ClusterRequest;
+use csv_node_tools::request::{ClusterReply, ClusterRequest};
 pub use csv_node_tools::testbed::Bed;
 use csv_types::admin::{Answer, Request};
 use csv_types::config::{LocalConfig, NodeFile};
@@ -92,8 +92,8 @@ impl Backend for Simulated {
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other requests need an engine")]
-    fn cluster(&self, request: ClusterRequest) -> Result<Value> {
-        match request {
+    fn cluster(&self, request: ClusterRequest) -> Result<ClusterReply> {
+        let answer = match request.clone() {
             ClusterRequest::CatchUp(_) | ClusterRequest::CatchUpBriefly(_) => Ok(Value::Null),
             ClusterRequest::Status(_) => Ok(json!(self.status()?)),
             ClusterRequest::Command(ask) => {
@@ -111,7 +111,8 @@ impl Backend for Simulated {
                     .collect())
             }
             other => (self.engine)(&other).ok_or_else(|| Problem::conflict("this request is not simulated")),
-        }
+        };
+        request.reply_from(answer?).map_err(Problem::internal)
     }
 
     /// The rows are written and read as JSON, as between csvfs and csvd.

@@ -4,11 +4,10 @@ use crate::admin::canonical;
 use crate::daemon::Daemon;
 use crate::membership::backup;
 use anyhow::Result;
-use csv_node_tools::request::{Ask, ClusterRequest};
-use serde_json::Value;
+use csv_node_tools::request::{Ask, ClusterReply, ClusterRequest};
 use std::time::Duration;
 
-pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> {
+pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<ClusterReply> {
     use ClusterRequest as Is;
     let (parts, runtime) = (|| daemon.role.node(), &daemon.runtime);
     let groups = || parts().map(|parts| parts.group_service.clone());
@@ -79,6 +78,6 @@ pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<Value> 
 }
 
 /// Makes the compiler check that a reply has the type that the caller expects.
-fn reply<R: Ask>(request: R, work: impl FnOnce(R) -> Result<R::Answer>) -> Result<Value> {
-    Ok(serde_json::to_value(work(request)?)?)
+fn reply<R: Ask>(request: R, work: impl FnOnce(R) -> Result<R::Answer>) -> Result<ClusterReply> {
+    work(request).map(R::reply)
 }

@@ -13,6 +13,10 @@ use serde::{Deserialize, Serialize};
 pub trait Ask: Into<ClusterRequest> {
     /// What csvd answers.
     type Answer: Serialize + DeserializeOwned;
+
+    fn reply(answer: Self::Answer) -> ClusterReply;
+    /// `None` if the reply is to another kind of request.
+    fn answer(reply: ClusterReply) -> Option<Self::Answer>;
 }
 
 /// A request as a line on the socket.
@@ -38,6 +42,23 @@ macro_rules! requests {
             $($name($name),)*
         }
 
+        /// The answer to any of the requests.
+        #[derive(Debug, Serialize)]
+        #[serde(untagged)]
+        pub enum ClusterReply {
+            $($name(Box<$answer>),)*
+        }
+
+        impl ClusterRequest {
+            /// For a simulated node, which describes its answers as JSON.
+            #[cfg(feature = "testbed")]
+            pub fn reply_from(&self, answer: serde_json::Value) -> serde_json::Result<ClusterReply> {
+                match self {
+                    $(ClusterRequest::$name(_) => serde_json::from_value(answer).map(ClusterReply::$name),)*
+                }
+            }
+        }
+
         $(
             $(#[$doc])*
             #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -53,6 +74,14 @@ macro_rules! requests {
 
             impl Ask for $name {
                 type Answer = $answer;
+
+                fn reply(answer: $answer) -> ClusterReply {
+                    ClusterReply::$name(Box::new(answer))
+                }
+
+                fn answer(reply: ClusterReply) -> Option<$answer> {
+                    if let ClusterReply::$name(answer) = reply { Some(*answer) } else { None }
+                }
             }
         )*
     };

@@ -11,7 +11,7 @@ use csv_cluster::db::record::{Damaged, Key};
 use csv_cluster::db::{Applied, ClusterDb, Command, Refused};
 use csv_cluster::db::{Batch, Claim, Operations};
 use csv_cluster::groups::manager::GroupView;
-use csv_node_tools::request::{self, Ask, ClusterRequest};
+use csv_node_tools::request::{self, Ask, ClusterReply, ClusterRequest};
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
 use csv_vm::reply::GuestStatus;
@@ -40,8 +40,8 @@ pub trait Backend: Send + Sync + 'static {
     fn stale_since_unix_ms(&self) -> Option<u64>;
     /// The cluster's time and the nodes' reports.
     fn view(&self) -> Result<GroupView>;
-    /// Answers with the JSON of [`Ask::Answer`].
-    fn cluster(&self, request: ClusterRequest) -> Result<serde_json::Value>;
+    /// Use `ask`, which returns the answer with its type.
+    fn cluster(&self, request: ClusterRequest) -> Result<ClusterReply>;
     fn volume(&self, request: &Request) -> Result<Answer>;
     /// Adds to the node's log, from which the cluster's gets it.
     fn event(&self, kind: &str, text: String);
@@ -59,7 +59,8 @@ pub trait Backend: Send + Sync + 'static {
 
 impl dyn Backend {
     pub fn ask<R: Ask>(&self, request: R) -> Result<R::Answer> {
-        serde_json::from_value(self.cluster(request.into())?).map_err(Problem::internal)
+        R::answer(self.cluster(request.into())?)
+            .ok_or_else(|| Problem::internal("the reply is to another request"))
     }
 
     /// The database with all that was decided until now, so that "it is so already" is true.
@@ -156,7 +157,7 @@ impl dyn Backend {
 
     /// Runs a verb without arguments, and reads its reply.
     pub fn verb<T: DeserializeOwned>(&self, resource: &str, verb: &str) -> Result<T> {
-        crate::convert(&self.control(resource, verb)?)
+        crate::decode(self.control(resource, verb)?)
     }
 
     /// The reply of a VM to the verb `status`.

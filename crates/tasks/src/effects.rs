@@ -5,11 +5,10 @@ use crate::{Backend, Ledger, Result};
 use csv_api_client::model::{ClusterStatus, Problem};
 use csv_cluster::db::{Applied, ClusterDb, Command};
 use csv_cluster::groups::manager::GroupView;
-use csv_node_tools::request::ClusterRequest;
+use csv_node_tools::request::{ClusterReply, ClusterRequest};
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
 use csv_types::{snapshot, subvolume};
-use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -39,10 +38,11 @@ impl Effects {
         }
     }
 
-    pub(crate) fn cluster(&self, node: &dyn Backend, request: ClusterRequest) -> Result<Value> {
+    pub(crate) fn cluster(&self, node: &dyn Backend, request: ClusterRequest) -> Result<ClusterReply> {
         let is_query = is_query(&request);
         let reply = node.cluster(request);
-        if !is_query && reply.as_ref().ok() != Some(&json!(Applied::Unchanged)) {
+        let is_unchanged = matches!(&reply, Ok(ClusterReply::Command(applied) | ClusterReply::AddVolume(applied)) if **applied == Applied::Unchanged);
+        if !is_query && !is_unchanged {
             self.record_unless_refused(&reply);
         }
         reply
@@ -148,7 +148,7 @@ impl Backend for Tracked {
         self.node.view()
     }
 
-    fn cluster(&self, request: ClusterRequest) -> Result<Value> {
+    fn cluster(&self, request: ClusterRequest) -> Result<ClusterReply> {
         self.effects.cluster(&*self.node, request)
     }
 

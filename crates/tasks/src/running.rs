@@ -376,7 +376,7 @@ impl Backend for Running {
         self.node.view()
     }
 
-    fn cluster(&self, request: ClusterRequest) -> Result<serde_json::Value> {
+    fn cluster(&self, request: ClusterRequest) -> Result<request::ClusterReply> {
         if let ClusterRequest::Control(_) = request {
             self.check_driver()?;
         }

@@ -6,12 +6,12 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{ClusterStatus, Problem, Role, Task, TaskState};
 use csv_cluster::db::ClusterDb;
 use csv_cluster::groups::manager::GroupView;
-use csv_node_tools::request::ClusterRequest;
+use csv_node_tools::request::{ClusterReply, ClusterRequest};
 use csv_node_tools::testbed::{Bed, n};
 use csv_types::admin::{Answer, Request};
 use csv_types::config::{LocalConfig, NodeFile};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -88,12 +88,14 @@ impl Backend for Node {
         Ok(GroupView { me: n(self.number), ..self.bed.lock().view() })
     }
 
-    fn cluster(&self, request: ClusterRequest) -> Result<Value> {
-        let ClusterRequest::Command(ask) = request else { return Ok(Value::Null) };
+    fn cluster(&self, request: ClusterRequest) -> Result<ClusterReply> {
+        let ClusterRequest::Command(ask) = request else {
+            return request.reply_from(Value::Null).map_err(Problem::internal);
+        };
         let (lost, mut bed) = (self.lost_replies.lock().pop_front(), self.bed.lock());
         let envelope = ask.command.by(n(self.number), bed.now);
         match ((lost != Some(false)).then(|| bed.db.apply(&envelope)), lost) {
-            (Some(answer), None) => Ok(json!(answer.map_err(crate::refusal)?)),
+            (Some(answer), None) => Ok(ClusterReply::Command(answer.map_err(crate::refusal)?.into())),
             _ => Err(Problem::new(ProblemKind::OutcomeUnknown, "no reply", "")),
         }
     }

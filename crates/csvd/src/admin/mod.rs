@@ -11,10 +11,10 @@ pub(crate) mod validation;
 pub(crate) mod view;
 pub(crate) mod volume_requests;
 
-use csv_node_tools::request::ClusterRequest;
+use csv_node_tools::request::{ClusterReply, ClusterRequest};
 use std::sync::Arc;
 
 /// Returns a part of the running node, or the reason why this host is none.
 pub(crate) type Current<T> = Arc<dyn Fn() -> anyhow::Result<T> + Send + Sync>;
 /// Serves a request about the cluster.
-pub(crate) type Dispatch = Arc<dyn Fn(ClusterRequest) -> anyhow::Result<serde_json::Value> + Send + Sync>;
+pub(crate) type Dispatch = Arc<dyn Fn(ClusterRequest) -> anyhow::Result<ClusterReply> + Send + Sync>;

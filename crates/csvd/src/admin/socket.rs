@@ -7,7 +7,7 @@ use anyhow::Context;
 use csv_api_client::client::read_line;
 use csv_api_server::audit::{HERE, root};
 use csv_node_tools::node::refusal_line;
-use csv_node_tools::request::{Answered, Asked};
+use csv_node_tools::request::{Answered, Asked, ClusterReply};
 use csv_types::admin::{Answer, LINE_BYTES_MAX, Request};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
@@ -119,7 +119,7 @@ impl Server {
         pid: u32,
         line: &str,
         not_a_volume: serde_json::Error,
-    ) -> anyhow::Result<Answered<Value>> {
+    ) -> anyhow::Result<Answered<ClusterReply>> {
         let asked = serde_json::from_str::<Value>(line).ok().filter(|asked| asked["request"] == "cluster");
         let Asked { what } =
             asked.ok_or(not_a_volume).and_then(serde_json::from_value).context("cannot parse the request")?;

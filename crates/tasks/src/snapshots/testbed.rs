@@ -8,7 +8,7 @@ use crate::{Backend, Result, runner, tasks};
 use csv_api_client::model::{Change, ClusterStatus, Problem, TaskState};
 use csv_cluster::db::ClusterDb;
 use csv_cluster::groups::manager::GroupView;
-use csv_node_tools::request::ClusterRequest;
+use csv_node_tools::request::{ClusterReply, ClusterRequest};
 use csv_node_tools::testbed::Bed;
 use csv_types::admin::{self, Answer};
 use csv_types::config::{LocalConfig, NodeFile};
@@ -122,11 +122,13 @@ impl Backend for Leader {
         Ok(self.bed.lock().view())
     }
 
-    fn cluster(&self, request: ClusterRequest) -> Result<Value> {
-        let ClusterRequest::Command(ask) = request else { return Ok(Value::Null) };
+    fn cluster(&self, request: ClusterRequest) -> Result<ClusterReply> {
+        let ClusterRequest::Command(ask) = request else {
+            return request.reply_from(Value::Null).map_err(Problem::internal);
+        };
         let mut bed = self.bed.lock();
         let envelope = ask.command.by(csv_node_tools::testbed::n(1), bed.view().now_unix_ms);
-        bed.db.apply(&envelope).map(|applied| json!(applied)).map_err(crate::refusal)
+        bed.db.apply(&envelope).map(|applied| ClusterReply::Command(applied.into())).map_err(crate::refusal)
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "a schedule sends no other requests")]
