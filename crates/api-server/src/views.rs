@@ -3,13 +3,14 @@
 use crate::guest::{self, Halt};
 use crate::{Backend, Result, names};
 use csv_api_client::model::policy::{AntiAffinity, Failback};
-use csv_api_client::model::{self, Checkpoint, Dependency, GroupFailure, Problem, Role, Vm};
+use csv_api_client::model::{
+    self, Checkpoint, Dependency, GroupFailure, MoveHow, Problem, ResourcePolicy, Role, Vm,
+};
 use csv_cluster::db::redact::{hide, is_secret_property};
 use csv_cluster::db::{self, ClusterDb, FileHead, Group, GroupState, Resource, ResourceState};
 use csv_cluster::groups::expr::Expr;
 use csv_vm::reply::GuestStatus;
 
-use csv_tasks::convert;
 use csv_tasks::placement::{Waiting, movement};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -82,8 +83,16 @@ pub(crate) fn group(
                     Failback::Window { from_minute, to_minute }
                 }
             },
-            anti_affinity: convert::<Vec<AntiAffinity>>(&policy.anti_affinity)?,
-            move_kind: convert(&policy.move_kind)?,
+            anti_affinity: policy
+                .anti_affinity
+                .iter()
+                .map(|of| AntiAffinity { class: of.class.clone(), hard: of.hard })
+                .collect(),
+            move_kind: match policy.move_kind {
+                db::MoveKind::Live => MoveHow::Live,
+                db::MoveKind::Quick => MoveHow::Quick,
+                db::MoveKind::Shutdown => MoveHow::Shutdown,
+            },
         },
         generation: group.generation,
         last_node: group.last_owner.map(|node| db.node_name(node)),
@@ -97,6 +106,21 @@ pub(crate) fn group(
         has_template: vms.iter().any(|vm| vm.is_template()),
         away_at: vms.iter().find_map(|vm| Some(csv_tasks::sites::custody::lost(db, db.vm_id(vm))?.site)),
     })
+}
+
+fn resource_policy(of: &db::ResourcePolicy) -> ResourcePolicy {
+    ResourcePolicy {
+        restart_threshold: of.restart_threshold,
+        restart_period_ms: of.restart_period_ms,
+        restart_delay_ms: of.restart_delay_ms,
+        retry_after_ms: of.retry_after_ms,
+        affects_group: of.affects_group,
+        looks_alive_ms: of.looks_alive_ms,
+        is_alive_ms: of.is_alive_ms,
+        pending_timeout_ms: of.pending_timeout_ms,
+        deadlock_timeout_ms: of.deadlock_timeout_ms,
+        separate_monitor: of.separate_monitor,
+    }
 }
 
 /// Only administrators see properties: a command line or an environment may hold a secret under any name.
@@ -135,7 +159,7 @@ pub(crate) fn resource(db: &ClusterDb, of: &Resource, role: Role) -> Result<mode
             other => Vec::from_iter(other),
         },
         possible: names::node_names(db, &of.possible),
-        policy: convert(&of.policy)?,
+        policy: resource_policy(&of.policy),
         checkpoints: of.checkpoints.iter().enumerate().map(checkpoint).collect(),
     })
 }

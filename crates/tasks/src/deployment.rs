@@ -192,7 +192,8 @@ fn lineage(db: &ClusterDb, template: &Resource, order: &Deployment, address: Opt
     let address = address.cloned();
     let own = Deployment { vms: Vec::new(), count: None, first: None, start: None, address, ..order.clone() };
     // A field that a later release adds must not change it.
-    let mut fields: BTreeMap<String, serde_json::Value> = crate::convert(&own).unwrap_or_default();
+    let mut fields: BTreeMap<String, serde_json::Value> =
+        crate::decode(serde_json::json!(own)).unwrap_or_default();
     fields.retain(|_, value| !value.is_null() && value.as_array().is_none_or(|items| !items.is_empty()));
     let request = blake3::hash(serde_json::json!(fields).to_string().as_bytes()).to_hex()[..16].to_owned();
     Lineage { template: db.vm_id(template), request }

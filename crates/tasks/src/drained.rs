@@ -130,7 +130,7 @@ mod tests {
     use serde_json::json;
 
     fn status(boot: &'static str) -> impl Fn(&str) -> Option<GuestStatus> {
-        move |_| crate::convert(&json!({ "hardware": { "boot_id": boot } })).ok()
+        move |_| crate::decode(json!({ "hardware": { "boot_id": boot } })).ok()
     }
 
     fn bed(how: MoveKind, kind: &str) -> (Bed, Guests) {

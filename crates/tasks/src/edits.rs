@@ -4,10 +4,10 @@ use crate::addresses::InUse;
 use crate::deployment::Lineage;
 use crate::sites::order::Unmet;
 use crate::sites::records::{TestVm, VmRecord};
-use crate::{Result, convert, names, refusal};
+use crate::{Result, names, refusal};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::policy::Failback;
-use csv_api_client::model::{GroupSpec, Problem, Remedy, ResourcePolicySpec, ResourceSpec};
+use csv_api_client::model::{GroupSpec, MoveHow, Problem, Remedy, ResourcePolicySpec, ResourceSpec};
 use csv_cluster::db::{self, ClusterDb, Command, NewResource, ResourceChange, ResourcePolicy, ResourceState};
 use csv_vm::{qemu, vm_copy};
 use std::collections::BTreeMap;
@@ -64,8 +64,15 @@ pub fn group_difference(
                 db::Failback::Window { from_minute, to_minute }
             }
         },
-        anti_affinity: spec.anti_affinity.as_ref().map_or(Ok(old.anti_affinity), convert)?,
-        move_kind: spec.move_kind.as_ref().map_or(Ok(old.move_kind), convert)?,
+        anti_affinity: spec.anti_affinity.as_ref().map_or(old.anti_affinity, |all| {
+            all.iter().map(|of| db::AntiAffinity { class: of.class.clone(), hard: of.hard }).collect()
+        }),
+        move_kind: match spec.move_kind {
+            None => old.move_kind,
+            Some(MoveHow::Live) => db::MoveKind::Live,
+            Some(MoveHow::Quick) => db::MoveKind::Quick,
+            Some(MoveHow::Shutdown) => db::MoveKind::Shutdown,
+        },
     };
     let maintenance = spec.maintenance.filter(|on| *on != before.is_some_and(|group| group.maintenance));
     let first = match before {

@@ -162,7 +162,7 @@ mod tests {
         let mut bed = Bed::nodes(2);
         bed.machine("vm", 1);
         let status = |boot: &'static str| {
-            move |_: &str| crate::convert(&json!({ "hardware": { "boot_id": boot } })).ok()
+            move |_: &str| crate::decode(json!({ "hardware": { "boot_id": boot } })).ok()
         };
         let boots = |db: &ClusterDb, how| Boots::before_move(db, "vm", how, status("first"));
         let quick = boots(&bed.db, MoveKind::Quick).unwrap();
@@ -184,7 +184,7 @@ mod tests {
         bed.machine("web", 1);
         let mut web = bed.db.resources["web"].clone();
         let halt = |web: &Resource, status: &str, why: Option<&str>| {
-            Halt::of(web, &crate::convert(&json!({ "status": status, "why": why })).unwrap())
+            Halt::of(web, &crate::decode(json!({ "status": status, "why": why })).unwrap())
         };
         assert_eq!(halt(&web, "io-error", Some("no space")), Some(Halt::Paused("no space".into())));
         assert!(matches!(halt(&web, "paused", None), Some(Halt::Paused(why)) if why.contains("web resume")));

@@ -64,7 +64,7 @@ pub type Result<T> = std::result::Result<T, Problem>;
 /// How often a task that waits for the cluster looks at it.
 pub const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// Converts between two types with the same JSON.
-pub fn convert<T: serde::de::DeserializeOwned>(value: &impl serde::Serialize) -> Result<T> {
-    serde_json::to_value(value).and_then(serde_json::from_value).map_err(Problem::internal)
+/// Reads the reply of another process, such as that of a resource host to a verb.
+pub fn decode<T: serde::de::DeserializeOwned>(reply: serde_json::Value) -> Result<T> {
+    serde_json::from_value(reply).map_err(Problem::internal)
 }

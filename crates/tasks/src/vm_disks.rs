@@ -191,7 +191,7 @@ impl<'a> Guest<'a> {
             .transpose()
             .map_err(refused)?;
         let pending = match self.is_running()? {
-            true => crate::convert::<DeviceChanged>(&self.control(devices::CHANGE.0, change)?)?.pending,
+            true => crate::decode::<DeviceChanged>(self.control(devices::CHANGE.0, change)?)?.pending,
             false if after.is_none() => self.on_volumes(DiskStep::Edit(change.clone()))?,
             false if self.is_saved() => {
                 Some("the VM resumes with the devices that it was saved with".to_owned())

@@ -3,7 +3,7 @@
 use super::{groups, moves};
 use crate::call::Call;
 use crate::{Backend, Result, names};
-use csv_api_client::model::{Balance, BalanceMove, Change, Problem};
+use csv_api_client::model::{Balance, BalanceMove, Change, NotMoved, Problem};
 use csv_cluster::db::{ClusterDb, MoveCause, MoveKind};
 use csv_node_tools::request;
 use csv_tasks::pursuit::Pursuit;
@@ -18,7 +18,8 @@ pub(crate) fn plan(call: &Call) -> Result<Balance> {
         why: of.why,
         failed: None,
     });
-    Ok(Balance { moves: moves.collect(), kept: csv_tasks::convert(&found.kept)? })
+    let kept = found.kept.into_iter().map(|of| NotMoved { what: of.what, why: of.why });
+    Ok(Balance { moves: moves.collect(), kept: kept.collect() })
 }
 
 /// Orders all moves, then waits for one after the other while they run side by side.

@@ -25,7 +25,7 @@ fn all(db: &ClusterDb) -> impl Iterator<Item = &Resource> {
 
 fn shown(node: &dyn Backend, Resource { name, status, .. }: &Resource) -> Balancer {
     let backends = if status.state == ResourceState::Online {
-        node.control(name, STATUS).and_then(|reply| csv_tasks::convert(&reply["backends"]))
+        node.control(name, STATUS).and_then(|reply| csv_tasks::decode(reply["backends"].clone()))
     } else {
         Err(Problem::conflict(format!("it is {}", status.state)))
     };

@@ -76,7 +76,7 @@ pub(crate) fn vm_stats(call: &Call) -> Result<VmStats> {
     let db = call.node().db()?;
     // A VM that is being moved would reply only afterwards.
     match views::vm(None, &db, vms::named(&db, call)?, &placement::Waiting::new())?.state.as_str() {
-        "running" => csv_tasks::convert(&call.node().control(call.name(), "stats")?),
+        "running" => call.node().verb(call.name(), "stats"),
         state => Err(Problem::new(
             ProblemKind::Conflict,
             format!("{} is {state}", call.name()),

@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::{
-    Change, Manifest, Problem, ProblemKind, Property, ResourceType, Role, TypeSpec, Verb,
+    Change, Form, Manifest, Problem, ProblemKind, Property, ResourceType, Role, TypeSpec, Verb,
 };
 use csv_cluster::db::record::Table;
 use csv_cluster::db::{ClusterDb, Command, LibraryType, is_secret};
@@ -18,30 +18,40 @@ pub(super) fn manifest(db: &ClusterDb, kind: &str) -> Option<Manifest> {
     MANIFESTS.key(kind).get(db)
 }
 
-fn shown(db: &ClusterDb, info: TypeInfo) -> Result<ResourceType> {
-    let property = |api::Property { name, numbered, required, default, form, help, live }| {
-        Ok(Property {
-            secret: is_secret(&name),
-            form: csv_tasks::convert(&form)?,
-            name,
-            numbered,
-            required,
-            default,
-            help,
-            live,
-        })
+fn shown_form(form: api::Form) -> Form {
+    match form {
+        api::Form::Text => Form::Text,
+        api::Form::Words(words) => Form::Words(words),
+        api::Form::Bool => Form::Bool,
+        api::Form::Number { min, max } => Form::Number { min, max },
+        api::Form::Path => Form::Path,
+        api::Form::Address => Form::Address,
+        api::Form::AddressWithPrefix => Form::AddressWithPrefix,
+    }
+}
+
+fn shown(db: &ClusterDb, info: TypeInfo) -> ResourceType {
+    let property = |api::Property { name, numbered, required, default, form, help, live }| Property {
+        secret: is_secret(&name),
+        form: shown_form(form),
+        name,
+        numbered,
+        required,
+        default,
+        help,
+        live,
     };
-    Ok(ResourceType {
+    ResourceType {
         library: db.types.get(&info.name).map(|known| known.library.clone()),
         manifest: manifest(db, &info.name),
         name: info.name,
         help: info.help,
-        properties: info.properties.into_iter().map(property).collect::<Result<_>>()?,
+        properties: info.properties.into_iter().map(property).collect(),
         verbs: info.verbs.into_iter().map(|(name, help)| Verb { name, help }).collect(),
         looks_alive_ms: info.looks_alive.as_millis().try_into().unwrap_or(u64::MAX),
         is_alive_ms: info.is_alive.as_millis().try_into().unwrap_or(u64::MAX),
         shared: info.shared,
-    })
+    }
 }
 
 fn describe(call: &Call, kind: Option<&str>) -> Result<Vec<TypeInfo>> {
@@ -61,7 +71,7 @@ pub(crate) fn list(call: &Call) -> Result<Vec<ResourceType>> {
             all.extend(describe(call, Some(kind)).unwrap_or_default());
         }
     }
-    all.into_iter().map(|info| shown(&db, info)).collect()
+    Ok(all.into_iter().map(|info| shown(&db, info)).collect())
 }
 
 pub(crate) fn get(call: &Call) -> Result<ResourceType> {

@@ -54,9 +54,8 @@ mod tests {
     #[test]
     fn only_a_new_reply_proves_that_an_image_was_replaced() {
         let (mut images, now) = (OpenImages::default(), Instant::now());
-        let with = |inode: u64| {
-            move || csv_tasks::convert(&json!({ "hardware": { "inodes": { "/a": inode } } })).ok()
-        };
+        let with =
+            |inode: u64| move || csv_tasks::decode(json!({ "hardware": { "inodes": { "/a": inode } } })).ok();
         assert!(images.replaced(now, |_| Some(1), with(1)).is_empty());
         assert!(images.replaced(now, |_| Some(1), || panic!("nothing has changed")).is_empty());
         assert!(images.replaced(now, |_| None, || panic!("the volume does not answer")).is_empty());

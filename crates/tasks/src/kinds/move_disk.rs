@@ -355,7 +355,7 @@ fn mirror(
     reached(run_dir, "copying");
     loop {
         let reply = guest.control(MOVE_DISK, disk_move::Step::Poll { id: plan.id.clone() })?;
-        let Progress { done_bytes, total_bytes, is_ready } = crate::convert(&reply)?;
+        let Progress { done_bytes, total_bytes, is_ready } = crate::decode(reply)?;
         let percent = (u128::from(done_bytes) * 100).checked_div(total_bytes.into()).unwrap_or(0);
         show(u8::try_from(percent).unwrap_or(100))?;
         if is_ready {

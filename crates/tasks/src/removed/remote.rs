@@ -26,7 +26,7 @@ pub(super) fn request(
         let body = ReplicaRemoval { cluster: cluster.clone(), vms };
         let change: Change = sites::post(task, (host, "/v1/replica-removals"), &body, LIMIT_S)?;
         change.task.as_ref().and_then(|task| task.problem.clone()).map_or(Ok(()), Err)?;
-        all.append(&mut crate::convert(&change.result())?);
+        all.append(&mut crate::decode(change.result())?);
     }
     Ok(all)
 }

@@ -48,7 +48,7 @@ impl<'a> Freeze<'a> {
     fn call<T: DeserializeOwned>(&self, verb: &str, holder: &str) -> Result<T> {
         let (resource, verb, arguments) =
             (self.vm.to_owned(), verb.to_owned(), serde_json::json!({ "holder": holder }));
-        crate::convert(&self.task.node().ask(request::Control { resource, verb, arguments })?)
+        crate::decode(self.task.node().ask(request::Control { resource, verb, arguments })?)
     }
 
     /// The generation of the VM's group, and whether that is between two nodes.
