@@ -5,7 +5,7 @@ use crate::terminal::Bar;
 use anyhow::bail;
 use csv_cluster::db::ClusterDb;
 use csv_cluster::db::volume::health::move_refusal;
-use csv_resource_host::types::holders::{self, Holder};
+use csv_resource_api::holders::{self, Holder};
 use csv_sys::proc::Process;
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;

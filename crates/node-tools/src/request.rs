@@ -223,7 +223,7 @@ requests! {
     ResourceTypes {
         /// Name, such as `VirtualMachine`, `systemd:nginx` or `ocf:heartbeat:Dummy`.
         kind: Option<String>,
-    } -> Vec<csv_resource_host::api::TypeInfo>;
+    } -> Vec<csv_resource_api::api::TypeInfo>;
 
     /// What balancing would do now.
     BalanceDryRun {} -> Balance;

@@ -5,7 +5,7 @@
 use crate::{Result, names};
 use csv_api_client::model::{Problem, ProblemKind};
 use csv_cluster::db::{Claim, ClusterDb, Resource, Witness};
-use csv_resource_host::api::address_with_prefix;
+use csv_resource_api::api::address_with_prefix;
 use csv_types::groups::TEMPLATE;
 use csv_vm::qemu::cloud_init::{ADDRESS, DNS, GATEWAY, HOSTNAME, NETWORK_CONFIG};
 use csv_vm::qemu::guest_addresses::static_addresses;

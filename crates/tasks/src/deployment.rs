@@ -6,7 +6,7 @@ use crate::{Result, names};
 use csv_api_client::model::{Deployment, Problem, ProblemKind};
 use csv_cluster::db::record::Table;
 use csv_cluster::db::{ClusterDb, Resource};
-use csv_resource_host::api::address_with_prefix;
+use csv_resource_api::api::address_with_prefix;
 use csv_types::input;
 use csv_vm::devices::Change;
 use csv_vm::qemu::cloud_init::{

@@ -59,19 +59,13 @@ pub fn may_stay_off(machine: &Resource) -> bool {
 
 /// Why a group with these resources cannot be live-migrated, so that a live move becomes a quick one.
 pub fn live_obstacle<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> Option<String> {
-    let is_shared = |kind: &str| {
-        csv_resource_host::types::builtin()
-            .iter()
-            .map(|known| known.info())
-            .any(|info| info.name == kind && info.shared)
-    };
     resources.into_iter().find_map(|resource| {
         let (name, state) = (&resource.name, resource.status.state);
         if resource.is_machine() {
             let is_settled = matches!(state, ResourceState::Online | ResourceState::Offline);
             return (!is_settled).then(|| format!("virtual machine {name} is {state}"));
         }
-        (state != ResourceState::Offline && !is_shared(&resource.kind)).then(|| {
+        (state != ResourceState::Offline && resource.kind != csv_types::groups::VOLUME).then(|| {
             format!(
                 "resource {name} ({}) can be on one node only, and the VMs depend on the other resources in their group",
                 resource.kind

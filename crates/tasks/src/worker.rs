@@ -7,7 +7,7 @@ use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
 use csv_file_helper::files::{Job, Operation};
 use csv_file_helper::replication::LinkJob;
-use csv_resource_host::types::holders::HOST_VARIABLE;
+use csv_resource_api::holders::HOST_VARIABLE;
 use csv_sys::child::Running;
 use csv_sys::scope::Scope;
 use parking_lot::RwLock;

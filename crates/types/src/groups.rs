@@ -6,6 +6,8 @@ pub const PRIORITY_MAX: u32 = 10_000;
 pub const MACHINE: &str = "VirtualMachine";
 /// The resource type of a libvirt guest.
 pub const DOMAIN: &str = "LibvirtDomain";
+/// The resource type that stands for a volume. It is the only one that is online on every node.
+pub const VOLUME: &str = "ClusterSharedVolume";
 /// The resource type of a load balancer.
 pub const BALANCER: &str = "LoadBalancer";
 /// The property of both VM types that is `true` for a template.

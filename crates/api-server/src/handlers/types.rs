@@ -85,7 +85,7 @@ pub(crate) fn get(call: &Call) -> Result<ResourceType> {
     }
     let found = describe(call, Some(name));
     let info = found.map_err(|problem| Problem::not_found(problem.detail))?.pop();
-    shown(&db, info.ok_or_else(|| Problem::not_found(format!("there is no resource type {name}")))?)
+    Ok(shown(&db, info.ok_or_else(|| Problem::not_found(format!("there is no resource type {name}")))?))
 }
 
 pub(crate) fn put(call: &Call, TypeSpec { library, properties, manifest }: TypeSpec) -> Result<Change> {

@@ -5,7 +5,7 @@ use super::{OpenFiles, Result};
 use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
 use csv_cluster::db::Resource;
-use csv_resource_host::types::holders;
+use csv_resource_api::holders;
 use csv_types::mount_point;
 use csv_vm::vm_copy::Renames;
 use serde::{Deserialize, Serialize};

@@ -75,7 +75,7 @@ pub(super) fn run(run: &mut Run, db: &ClusterDb, facts: &ClusterFacts) {
 
 fn fit(node: &str, lacks: &std::collections::BTreeMap<String, Vec<String>>) -> Verdict {
     let texts = lacks.iter().map(|(why, vms)| {
-        format!("{node} {why}, so it cannot run {}", csv_resource_host::types::holders::list(vms.clone()))
+        format!("{node} {why}, so it cannot run {}", csv_resource_api::holders::list(vms.clone()))
     });
     match Vec::from_iter(texts).join("; ") {
         text if text.is_empty() => passed("it has what every VM needs"),

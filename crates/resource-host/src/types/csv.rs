@@ -29,7 +29,7 @@ impl ResourceType for ClusterSharedVolume {
     fn info(&self) -> TypeInfo {
         let tolerate = Form::Number { min: 0, max: 3_600_000 };
         TypeInfo {
-            name: "ClusterSharedVolume".into(),
+            name: csv_types::groups::VOLUME.into(),
             help: "A volume mounted on every node, which other resources can depend on".into(),
             properties: vec![
                 required("volume", Form::Text, "volume name, as shown by csvctl volume list"),

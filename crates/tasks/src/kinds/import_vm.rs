@@ -155,7 +155,7 @@ fn new_resource(of: &Domain, group: &str, node: &str) -> ResourceSpec {
 mod tests {
     use super::*;
     use csv_node_tools::testbed::{Bed, n};
-    use csv_resource_host::api::check_properties;
+    use csv_resource_api::api::{ResourceType as _, check_properties};
 
     fn guest(name: &str) -> Domain {
         Domain {
@@ -172,7 +172,7 @@ mod tests {
     fn the_type_accepts_the_imported_properties() {
         let made = new_resource(&guest("web1"), "web1", "n1").properties;
         let made = made.into_iter().map(|(key, value)| (key, value.unwrap())).collect();
-        let kind = csv_resource_host::types::find(DOMAIN, None).unwrap();
+        let kind = csv_vm::libvirt::LibvirtDomain::default();
         check_properties(&kind.info(), &made).unwrap();
         kind.check(&made).unwrap();
     }
