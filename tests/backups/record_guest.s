@@ -42,11 +42,11 @@ failed:
     hlt
     jmp failed
 
+# About once a second. The BIOS spins during each write, and twenty guests must leave CPU time to their hosts.
 work:
+    .rept 16
     hlt
-    hlt
-    hlt
-    hlt
+    .endr
     incl STATE
     mov STATE, %eax
     add $RECORDS, %eax
