@@ -61,7 +61,12 @@ pub struct Locator<'a> {
     is_mounted: fn(&Path) -> bool,
     /// The mount points that were found mounted. Reading the mount table takes longer than following a path.
     mounted: std::sync::Mutex<BTreeSet<PathBuf>>,
+    /// See [`Locator::remembering`].
+    links: Option<std::sync::Mutex<BTreeMap<PathBuf, Link>>>,
 }
+
+/// What readlink(2) returns.
+type Link = Result<PathBuf, ErrorKind>;
 
 impl std::fmt::Debug for Locator<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -75,7 +80,24 @@ impl<'a> Locator<'a> {
     #[must_use]
     pub fn new(mount_dir: &Path, volumes: &'a BTreeMap<String, bool>, reached: &'a dyn Fn(&str)) -> Self {
         let mount_dir = fs::canonicalize(mount_dir).unwrap_or_else(|_| mount_dir.to_owned());
-        Locator { mount_dir, volumes, reached, is_mounted, mounted: std::sync::Mutex::default() }
+        Locator { mount_dir, volumes, reached, is_mounted, mounted: std::sync::Mutex::default(), links: None }
+    }
+
+    /// Looks each name up only once. For one pass over many resources, whose paths share most of their components.
+    #[must_use]
+    pub fn remembering(self) -> Self {
+        Locator { links: Some(std::sync::Mutex::default()), ..self }
+    }
+
+    fn read_link(&self, path: &Path) -> Link {
+        let read = || fs::read_link(path).map_err(|error| error.kind());
+        let Some(links) = &self.links else { return read() };
+        links
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
+            .entry(path.to_owned())
+            .or_insert_with(read)
+            .clone()
     }
 
     /// Follows an absolute path as the kernel would. After a name that does not exist, the rest is taken as it is written.
@@ -104,7 +126,7 @@ impl<'a> Locator<'a> {
                     if !self.may_enter(&at) {
                         return Location::Unknown;
                     }
-                    match fs::read_link(&at).map_err(|error| error.kind()) {
+                    match self.read_link(&at) {
                         Ok(target) if links < LINKS_MAX => {
                             links += 1;
                             at.pop();

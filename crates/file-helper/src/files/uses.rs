@@ -257,7 +257,7 @@ impl<'a> Reader<'a> {
         for (at, batch) in batches.iter().enumerate() {
             let (access, sources, sender) = (self.access.clone(), batch.sources.clone(), sender.clone());
             let _read_blindly = std::thread::Builder::new().spawn(move || {
-                let locator = access.locator();
+                let locator = access.locator().remembering();
                 sources.iter().all(|source| sender.send((at, access.read(&locator, source))).is_ok())
             });
         }

@@ -398,7 +398,10 @@ impl RecoverVm {
     }
 
     fn copy(&mut self, task: &Running) -> Result<Flow> {
-        self.check_users(task)?;
+        // The check at the end decides. This one only spares a long copy, and a replica is cloned at once.
+        if matches!(self.source, Source::Backup { .. }) {
+            self.check_users(task)?;
+        }
         undo::reserve(task, BTreeMap::new(), self.files.values())?;
         self.check_space(task)?;
         for saved in &self.saved {
