@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result, ensure};
 use csv_api_client::model::{Task, TaskState};
 use csv_tasks::kinds::{ALL, Entry};
-use csv_tasks::machine::Rule;
+use csv_tasks::runner::steps::Rule;
 use csv_tests::lab::Lab;
 use csv_tests::lab_setup::Setup;
 use csv_tests::membership::{api, kill_csvd, start_csvd, wait_state};

@@ -106,7 +106,7 @@ impl Facts {
             hosts::alerts(self),
             self.blocked_tasks(),
             outages::alerts(self),
-            csv_tasks::snapshots::alerts(&self.db, self.view.now_unix_ms),
+            csv_tasks::schedules::alerts(&self.db, self.view.now_unix_ms),
         ]
         .concat();
         alerts.extend([self.quorum(), self.certificate()].into_iter().flatten());
@@ -136,7 +136,7 @@ impl Facts {
             .tasks
             .running
             .values()
-            .filter_map(|task| Some((task, csv_tasks::tasks::obstacle(&self.db, task)?)));
+            .filter_map(|task| Some((task, csv_tasks::runner::tasks::obstacle(&self.db, task)?)));
         blocked
             .map(|(task, problem)| {
                 alert(AlertKind::TaskBlocked, &task.id, format!("The task {}", problem.detail), &problem.next)

@@ -44,8 +44,9 @@ mod views;
 mod watched;
 mod web;
 
-use csv_tasks::programs;
-pub use csv_tasks::{Backend, Result, guest, names, refusal};
+use csv_tasks::node::programs;
+pub use csv_tasks::node::{guest, names};
+pub use csv_tasks::{Backend, Result, refusal};
 pub use file_helper::open_files;
 pub use routes::description;
 pub use server::{Sockets, start};

@@ -7,7 +7,7 @@ use crate::monitor::space;
 use csv_api_client::model::{BackendState, Balancer, BalancerBackend};
 use csv_api_client::text::word;
 use csv_cluster::db::{EventKind, ResourceState, VolumeState};
-use csv_tasks::snapshots::schedule::Plan;
+use csv_tasks::config::schedule::Plan;
 use csv_types::admin::{self, LATENCY_BOUNDS_US, Latencies};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -170,7 +170,7 @@ fn schedules(page: &mut Page, facts: &Facts) {
     for it in all.iter().filter(|it| it.spec.replicate_to.is_some()) {
         page.put(&[("schedule", &it.name)], it.replicated_unix_ms.unwrap_or(0) / 1000);
     }
-    let vms = csv_tasks::protection::of_all(&facts.db, None);
+    let vms = csv_tasks::backups::protection::of_all(&facts.db, None);
     page.family(
         "vm_snapshot_timestamp_seconds",
         "Time of the VM's newest scheduled snapshot; 0 if it has none.",

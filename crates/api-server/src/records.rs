@@ -8,10 +8,17 @@ use csv_api_client::model::{Alert, AlertKind, Change, Problem};
 use csv_cluster::db::record::{Kind, removal};
 use csv_cluster::db::{ClusterDb, volume};
 use csv_cluster::groups::{balance, fit, site_watch};
-use csv_tasks::sites::records::{Arrival, Handover, Lost, Origin, TestVm, VmRecord as _};
-use csv_tasks::sites::{custody, map, order, requests, roster, state};
-use csv_tasks::snapshots::{replicas, schedule, undo};
-use csv_tasks::{backing, backups, deployment, proxmox, removed, volume_contents};
+use csv_tasks::config::deployment;
+use csv_tasks::config::schedule;
+use csv_tasks::config::site_records::{Arrival, Handover, Lost, Origin, TestVm, VmRecord as _};
+use csv_tasks::config::{backup_state, removal};
+use csv_tasks::config::{custody, order};
+use csv_tasks::sites::replicas;
+use csv_tasks::sites::{map, requests, roster, state};
+use csv_tasks::snapshots;
+use csv_tasks::vms::undo_snapshot;
+use csv_tasks::vms::{backing, proxmox};
+use csv_tasks::volumes::volume_contents;
 
 /// The changes that read no record. They stay possible, so that an administrator can stop or move things, and repair the damage.
 const INDEPENDENT_ROUTES: [&str; 21] = [
@@ -46,19 +53,19 @@ pub fn kinds() -> Vec<Kind> {
         fit::MACHINE_TYPES.kind(),
         proxmox::HOSTS.kind(),
         deployment::Lineage::TABLE.kind(),
-        removed::Removal::TABLE.kind(),
+        removal::Removal::TABLE.kind(),
         backing::FILE_USES.kind(),
         backing::SEARCHED.kind(),
         volume_contents::CONTENTS.kind(),
-        volume_contents::VM_SNAPSHOTS.kind(),
+        snapshots::VM_SNAPSHOTS.kind(),
         schedule::IN_USE.kind(),
         schedule::DEFINITIONS.kind(),
         schedule::RUNS.kind(),
         replicas::RESTORED.kind(),
         replicas::DIFFERENCES.kind(),
-        undo::UNDO_SNAPSHOTS.kind(),
-        backups::STATES.kind(),
-        backups::TARGETS.kind(),
+        undo_snapshot::UNDO_SNAPSHOTS.kind(),
+        backup_state::STATES.kind(),
+        backup_state::TARGETS.kind(),
         site_watch::GUARDS.kind(),
         site_watch::WATCHES.kind(),
         site_watch::START_UNANSWERED.kind(),

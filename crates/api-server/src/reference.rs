@@ -5,7 +5,7 @@ use crate::alerts::Facts;
 use crate::monitor::Rows;
 use csv_api_client::model::{DiskStats, GuestInterface, ScheduleSpec, VmStats};
 use csv_node_tools::testbed::{Bed, row};
-use csv_tasks::snapshots::schedule::{DEFINITIONS, Definition};
+use csv_tasks::config::schedule::{DEFINITIONS, Definition};
 use csv_types::admin::Space;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use csv_api_client::model::{Problem, ProblemKind};
 use csv_cluster::db::{ClusterDb, Group, Resource, ResourceState};
 use csv_cluster::groups::fit;
 use csv_cluster::groups::manager::{GroupView, restart_obstacle};
-use csv_tasks::edits::{has_neighbour, is_wanted, named_group};
+use csv_tasks::config::edits::{has_neighbour, is_wanted, named_group};
 use csv_types::NodeId;
 use std::time::{Duration, Instant};
 

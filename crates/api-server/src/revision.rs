@@ -3,8 +3,8 @@
 use crate::call::NOTIFICATIONS;
 use crate::web::SETTINGS;
 use csv_cluster::db::ClusterDb;
+use csv_tasks::config::schedule::DEFINITIONS;
 use csv_tasks::property_revision;
-use csv_tasks::snapshots::schedule::DEFINITIONS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Versioned {

@@ -20,7 +20,7 @@ use csv_api_client::model::{
 use csv_api_client::rest::{REVISION, REVISION_HEADER, poll_pause};
 use csv_api_client::text::word;
 use csv_node_tools::request::CatchUpBriefly;
-use csv_tasks::effects::Tracked;
+use csv_tasks::node::effects::Tracked;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -257,7 +257,8 @@ impl Router {
                 csv_tasks::runner::check_room(call.node())?;
             }
             let edit = || handler(call, body);
-            let change = if call.revision.is_some() { edit() } else { csv_tasks::edits::until_current(edit) };
+            let change =
+                if call.revision.is_some() { edit() } else { csv_tasks::config::edits::until_current(edit) };
             change.map(Reply::Change)
         };
         let operation =
@@ -358,7 +359,7 @@ async fn wait_for_task(api: &Arc<Api>, mut task: Task, limit: Duration) -> Resul
     while task.state == TaskState::Running && began.elapsed() < limit {
         tokio::time::sleep(poll_pause(began.elapsed())).await;
         let (node, id) = (api.node.clone(), task.id.clone());
-        task = tokio::task::spawn_blocking(move || csv_tasks::tasks::get(&*node, &id))
+        task = tokio::task::spawn_blocking(move || csv_tasks::runner::tasks::get(&*node, &id))
             .await
             .map_err(Problem::internal)??;
     }

@@ -3,7 +3,8 @@
 use crate::names;
 use crate::watched::Watched;
 use csv_cluster::db::{ClusterDb, Resource};
-use csv_tasks::{edits, paths};
+use csv_tasks::config::edits;
+use csv_tasks::node::paths;
 use csv_vm::files::Locator;
 use std::collections::BTreeMap;
 use std::path::Path;

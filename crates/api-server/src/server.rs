@@ -65,7 +65,7 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
     spawn("api-web", &api, |api| api.web.supervise(&*api.node))?;
     spawn("api-notify", &api, |api| notify::run(api))?;
     spawn("api-schedules", &api, |api| {
-        csv_tasks::snapshots::scheduler::run(&api.node, || full_volumes(api))
+        csv_tasks::schedules::scheduler::run(&api.node, || full_volumes(api))
     })?;
     spawn("api-adoption", &api, |api| csv_tasks::adoption::run(&api.node))?;
     spawn("api-accounts", &api, |api| {
@@ -80,9 +80,9 @@ pub fn start(node: Arc<dyn Backend>, sockets: Sockets) -> anyhow::Result<()> {
             api.access.confirm_with_provider(&*api.node);
         }
     })?;
-    spawn("api-backing", &api, |api| csv_tasks::backing::watch(&*api.node))?;
+    spawn("api-backing", &api, |api| csv_tasks::vms::backing::watch(&*api.node))?;
     spawn("api-hardware", &api, |api| crate::new_vm::record_hardware(api))?;
-    spawn("api-proxmox", &api, |api| csv_tasks::proxmox::record(&*api.node))?;
+    spawn("api-proxmox", &api, |api| csv_tasks::vms::proxmox::record(&*api.node))?;
     spawn("api-sites", &api, |api| {
         let saved = |db: &_| api.saved.get(db, &api.node.config().mount_dir).keys().cloned().collect();
         csv_tasks::sites::reporter::run(&api.node, saved, |host, request| {

@@ -101,7 +101,7 @@ impl Backend for Simulated {
                 Ok(json!(applied.map_err(crate::refusal)?))
             }
             ClusterRequest::Rehearse(ask) => {
-                csv_tasks::edits::rehearse(&*self.db()?, &[*ask.command]).map(|()| Value::Null)
+                csv_tasks::config::edits::rehearse(&*self.db()?, &[*ask.command]).map(|()| Value::Null)
             }
             ClusterRequest::ResourceTypes(ask) => {
                 let all = csv_resource_host::types::builtin().into_iter().map(|known| known.info());

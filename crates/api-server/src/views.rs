@@ -11,7 +11,7 @@ use csv_cluster::db::{self, ClusterDb, FileHead, Group, GroupState, Resource, Re
 use csv_cluster::groups::expr::Expr;
 use csv_vm::reply::GuestStatus;
 
-use csv_tasks::placement::{Waiting, movement};
+use csv_tasks::watch::placement::{Waiting, movement};
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -104,7 +104,7 @@ pub(crate) fn group(
         given_up: group.given_up.clone(),
         vms: vms.iter().map(|vm| vm.name.clone()).collect(),
         has_template: vms.iter().any(|vm| vm.is_template()),
-        away_at: vms.iter().find_map(|vm| Some(csv_tasks::sites::custody::lost(db, db.vm_id(vm))?.site)),
+        away_at: vms.iter().find_map(|vm| Some(csv_tasks::config::custody::lost(db, db.vm_id(vm))?.site)),
     })
 }
 
@@ -201,7 +201,7 @@ pub(crate) fn vm(
     let state = vm_state(db, machine);
     let is_settled =
         state == "running" && matches!(group.state, GroupState::Online | GroupState::Partial { .. });
-    let away_at = csv_tasks::sites::custody::lost(db, db.vm_id(machine)).map(|lost| lost.site);
+    let away_at = csv_tasks::config::custody::lost(db, db.vm_id(machine)).map(|lost| lost.site);
     let lost = away_at.as_ref().map(|site| format!("it has failed over to {site}"));
     Ok(Vm {
         name: machine.name.clone(),

@@ -1,9 +1,12 @@
 //! Finds the operations that have lost their driver, and continues them.
 
-use crate::kinds::Kind;
-use crate::kinds::format::Format;
-use crate::runner::{self, JOB, WATCH};
-use crate::{Backend, Result, Running, kinds, machine, migrate, watching};
+use crate::runner;
+use crate::runner::kind::Kind;
+use crate::runner::steps;
+use crate::runner::{JOB, WATCH};
+use crate::volumes::format::Format;
+use crate::watch::watching;
+use crate::{Backend, Result, Running, kinds, migrate};
 use csv_api_client::model::Problem;
 use csv_cluster::db::operation::STRANDED;
 use csv_cluster::db::{ClusterDb, Command, Operation, OperationChange};
@@ -36,7 +39,7 @@ fn is_orphan(db: &ClusterDb, record: &Operation, (me, leads): (NodeId, bool), no
 
 pub(crate) fn look(node: &Arc<dyn Backend>) -> Result<()> {
     let db = node.db()?;
-    if db.operations.running.is_empty() && !migrate::is_pending(&db) {
+    if db.operations.running.is_empty() && !crate::runner::leftovers::is_pending(&db) {
         return Ok(());
     }
     let (status, view) = (node.status()?, node.view()?);
@@ -65,7 +68,7 @@ fn adopt(node: &Arc<dyn Backend>, record: &Operation) -> Result<()> {
         JOB => |task| {
             let next =
                 "It may have been carried out in part. Check the result, and repeat the command.".to_owned();
-            runner::finish(task, Err(Problem { next, ..machine::interruption() }));
+            runner::finish(task, Err(Problem { next, ..steps::interruption() }));
         },
         WATCH => |task| runner::finish(task, watching::resume(task)),
         name => {

@@ -1,59 +1,32 @@
-//! Long administrative operations (decision 072). They run in csvd, in threads of their own, and know the engine as a [`Backend`].
+//! Long administrative operations (decision 072). They run in csvd, in threads of their own, and know it as a [`Backend`].
 //!
 //! ```text
-//! API handler ── runner::begin ── record in the database ── runner ── machine (pure) ── a kind's step ── worker
+//! API handler ── runner::begin ── record in the database ── runner ── steps (pure) ── a kind's step ── worker
 //!                                        └── adoption, when its driver is lost ──┘
 //! ```
+//!
+//! Each folder imports only those before it: `node`, `runner`, `snapshots`, `config`, `watch`, `volumes`, `vms`, `backups`, `sites`,
+//! `removed`, `schedules`. The files beside this one join them.
 
-pub mod addresses;
 pub mod adoption;
-mod backend;
-pub mod backing;
-pub mod backup_retention;
 pub mod backups;
-pub mod deployment;
-pub mod drained;
-pub mod edits;
-pub mod effects;
-pub mod guest;
+pub mod config;
 pub mod kinds;
-mod ledger;
-pub mod machine;
 mod migrate;
-pub mod names;
-mod pace;
-pub mod paths;
-pub mod placement;
-pub mod programs;
-pub mod protection;
-pub mod proxmox;
-pub mod pursuit;
+pub mod node;
 pub mod removed;
-pub mod retention;
-mod room;
 pub mod runner;
-mod running;
-pub mod running_guests;
-mod sharing;
+pub mod schedules;
 pub mod sites;
 pub mod snapshots;
 pub mod space;
-mod stall;
-pub mod tasks;
-pub mod templates;
-#[cfg(test)]
-mod testbed;
-pub mod usage;
-pub mod vm_disks;
-pub mod volume_contents;
+pub mod vms;
 pub mod volumes;
-pub mod wait;
-pub mod watching;
-pub mod worker;
+pub mod watch;
 
-pub use backend::{Backend, damage_advice, property_revision, refusal};
-pub use ledger::Ledger;
-pub use running::Running;
+pub use node::backend::{Backend, damage_advice, property_revision, refusal};
+pub use node::ledger::Ledger;
+pub use node::running::Running;
 
 use csv_api_client::model::Problem;
 use std::time::Duration;

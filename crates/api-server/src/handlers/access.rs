@@ -8,7 +8,7 @@ use csv_api_client::model::{
     Change, Credential, GroupSpec, NewToken, Problem, ResourceSpec, Session, SignIn, Token, Web, WebSpec,
 };
 use csv_cluster::db::{CONSOLE_ADDRESS, CONSOLE_GROUP, ClusterDb, Command};
-use csv_tasks::edits;
+use csv_tasks::config::edits;
 
 const SESSION_S_MAX: u32 = 7 * 86_400;
 /// The audit trail has so much of a name that anybody may have typed.

@@ -8,12 +8,15 @@ use csv_api_client::model::{
     Remedy, VmBackup, VmRecovery,
 };
 use csv_file_helper::backup::Listed;
-use csv_tasks::backup_retention::Pruner;
-use csv_tasks::kinds::back_up_vm::BackUpVm;
-use csv_tasks::kinds::recover_vm::{Mode, RecoverVm};
+use csv_tasks::backups;
+use csv_tasks::backups::back_up_vm::BackUpVm;
+use csv_tasks::backups::backup_retention::Pruner;
+use csv_tasks::backups::protection;
+use csv_tasks::config::backup_state;
 use csv_tasks::runner::Job;
+use csv_tasks::sites::recover_vm::{Mode, RecoverVm};
+use csv_tasks::snapshots::retention;
 use csv_tasks::snapshots::sets::Inventory;
-use csv_tasks::{backups, protection, retention};
 use csv_types::snapshot::Owner;
 
 /// Keeps the result within the record of a task.
@@ -29,7 +32,7 @@ pub(crate) fn create(call: &Call, order: NewBackup) -> Result<Change> {
 }
 
 pub(crate) fn targets(call: &Call) -> Result<Vec<String>> {
-    Ok(backups::targets(&*call.node().db()?))
+    Ok(backup_state::targets(&*call.node().db()?))
 }
 
 pub(crate) fn list(call: &Call) -> Result<Vec<VmBackup>> {

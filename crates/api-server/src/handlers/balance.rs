@@ -6,8 +6,8 @@ use crate::{Backend, Result, names};
 use csv_api_client::model::{Balance, BalanceMove, Change, NotMoved, Problem};
 use csv_cluster::db::{ClusterDb, MoveCause, MoveKind};
 use csv_node_tools::request;
-use csv_tasks::pursuit::Pursuit;
-use csv_tasks::wait::Goal;
+use csv_tasks::watch::pursuit::Pursuit;
+use csv_tasks::watch::wait::Goal;
 
 pub(crate) fn plan(call: &Call) -> Result<Balance> {
     let (db, found) = (call.node().db()?, call.node().ask(request::BalanceDryRun {})?);

@@ -8,8 +8,11 @@ use csv_api_client::model::{
     BatchAction, BatchOutcome, Change, Move, NewVmSnapshot, Problem, Remedy, TaskState, VmBatch, VmStop,
 };
 use csv_api_client::text::word;
+use csv_tasks::config::edits;
+use csv_tasks::node::names;
 use csv_tasks::runner::Job;
-use csv_tasks::{LOOK_EVERY, Running, edits, names, tasks};
+use csv_tasks::runner::tasks;
+use csv_tasks::{LOOK_EVERY, Running};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

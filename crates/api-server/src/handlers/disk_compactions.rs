@@ -4,7 +4,7 @@ use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, DiskCompaction, NewDiskCompaction, Problem};
-use csv_tasks::paths::{locate, readable};
+use csv_tasks::node::paths::{locate, readable};
 use csv_tasks::runner::Job;
 use csv_tasks::snapshots::store::{Failure, Store};
 use csv_tasks::{LOOK_EVERY, Running};

@@ -4,7 +4,7 @@ use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, NewDiskImport, Problem};
-use csv_tasks::kinds::new_file::{Contents, NewFile};
+use csv_tasks::volumes::new_file::{Contents, NewFile};
 
 pub(crate) fn start(
     call: &Call,

@@ -4,9 +4,9 @@ use super::vm_devices;
 use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::{Change, DiskMove};
-use csv_tasks::kinds::evacuate::Evacuate;
-use csv_tasks::kinds::move_disk::MoveDisk;
-use csv_tasks::vm_disks::Guest;
+use csv_tasks::vms::evacuate::Evacuate;
+use csv_tasks::vms::move_disk::MoveDisk;
+use csv_tasks::vms::vm_disks::Guest;
 
 pub(crate) fn move_disk(call: &Call, DiskMove { to, mibps }: DiskMove) -> Result<Change> {
     let guest = Guest::of(call.node(), call.fresh_db()?, call.name())?;

@@ -70,7 +70,7 @@ pub(crate) fn list(call: &Call) -> Result<Directory> {
     let (db, mount_dir) = (call.node().db()?, &call.node().config().mount_dir);
     let mut users = resources_by_path(&db, mount_dir);
     // As with the open files, a listing can do without them.
-    for guest in csv_tasks::proxmox::guests(call.node(), &db).unwrap_or_default().guests {
+    for guest in csv_tasks::vms::proxmox::guests(call.node(), &db).unwrap_or_default().guests {
         for path in &guest.files {
             users.entry(mount_point::follow(mount_dir, path)).or_default().push(guest.title.clone());
         }
@@ -105,7 +105,7 @@ pub(crate) fn create_directory(call: &Call) -> Result<Change> {
 
 pub(crate) fn delete(call: &Call) -> Result<Change> {
     let (FileQuery { path }, volume) = (call.query()?, volume_name(call)?);
-    let mut known = csv_tasks::usage::gather(call.node(), Intent::Delete, &[&volume])?;
+    let mut known = csv_tasks::vms::usage::gather(call.node(), Intent::Delete, &[&volume])?;
     // The deletion itself waits for its volume, in whatever state that is.
     known.volumes.insert(volume, true);
     change(call, Operation::Delete { path, known })

@@ -6,10 +6,12 @@ use csv_api_client::model::{Candidate, Change, Group, GroupSpec};
 use csv_cluster::db::{self, ClusterDb, Command, GroupState};
 use csv_cluster::groups::candidates::{explain, verdicts};
 use csv_cluster::groups::manager::GroupView;
-use csv_tasks::pursuit::Pursuit;
-use csv_tasks::{edits, placement, usage};
+use csv_tasks::config::edits;
+use csv_tasks::vms::usage;
+use csv_tasks::watch::placement;
+use csv_tasks::watch::pursuit::Pursuit;
 
-pub(super) use csv_tasks::edits::named_group as named;
+pub(super) use csv_tasks::config::edits::named_group as named;
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Group>> {
     let db = call.node().db()?;

@@ -14,15 +14,20 @@ use csv_api_client::model::{
     SiteRequest, SiteReturn, VmStop,
 };
 use csv_cluster::db::{Claim, ClusterDb, Resource};
-use csv_tasks::kinds::remove_vm::RemoveVm;
-use csv_tasks::names::uuid;
+use csv_tasks::Backend;
+use csv_tasks::config::edits;
+use csv_tasks::config::site_records;
+use csv_tasks::config::site_records::{Arrival, Lost, Origin, VmRecord};
+use csv_tasks::config::{custody, guards, order};
+use csv_tasks::node::names::uuid;
+use csv_tasks::removed::remove_vm::RemoveVm;
 use csv_tasks::runner::Job;
-use csv_tasks::sites::give::{self, Destination, Sent};
-use csv_tasks::sites::records::{self, Arrival, Lost, Origin, VmRecord};
+use csv_tasks::sites;
+use csv_tasks::sites::give;
+use csv_tasks::sites::give::{Destination, Sent};
 use csv_tasks::sites::state::FAILBACK_TO;
-use csv_tasks::sites::{self, custody, guards, map, order, passes, roster};
-use csv_tasks::snapshots::vm::prefix;
-use csv_tasks::{Backend, edits};
+use csv_tasks::sites::{map, passes, roster};
+use csv_tasks::snapshots::prefix;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,7 +68,7 @@ fn job(title: String, claims: Vec<Claim>) -> Job {
 fn stop(call: &Call) -> Result<Change> {
     let (db, vm, id) = vm_of(call)?;
     if edits::is_wanted(&db, &vm) {
-        call.node().order(records::Handover { was_online: true, ..Default::default() }.stored(id))?;
+        call.node().order(site_records::Handover { was_online: true, ..Default::default() }.stored(id))?;
     }
     // The memory of a saved guest would not be sent.
     if vm.kind == names::MACHINE && edits::is_active(&db, &vm) {
@@ -75,7 +80,7 @@ fn stop(call: &Call) -> Result<Change> {
 /// Starts a VM again whose chain stays here.
 fn resume(call: &Call) -> Result<Change> {
     let (db, _, id) = vm_of(call)?;
-    let was_online = records::Handover::of(&db, id).is_some_and(|handover| handover.was_online);
+    let was_online = site_records::Handover::of(&db, id).is_some_and(|handover| handover.was_online);
     if custody::lost(&db, id).is_some_and(|lost| !lost.is_confirmed) {
         call.node().order_unless_changed(&db, &[Lost::key(id).name()], custody::unreleasing(&db, id))?;
     }
@@ -152,7 +157,7 @@ impl Handover {
             ))
         })?;
         let (origin, arrival) = (Origin::of(db, id).unwrap_or_default(), Arrival::of(db, id));
-        let was_online = records::Handover::of(db, id).is_some_and(|handover| handover.was_online);
+        let was_online = site_records::Handover::of(db, id).is_some_and(|handover| handover.was_online);
         let is_to_start = self.requested(id).is_some_and(|own| own.start);
         let back = if self.destination(db, id).is_failover {
             Default::default()
@@ -310,7 +315,7 @@ impl Handover {
         all.retain(|vm| ids.contains(&vm.id));
         for (vm, id) in all.iter_mut().filter_map(|vm| vm.id.parse().ok().map(|id| (vm, id))) {
             vm.online |= self.requested(id).is_some_and(|own| own.start)
-                || records::Handover::of(&db, id).is_some_and(|own| own.was_online);
+                || site_records::Handover::of(&db, id).is_some_and(|own| own.was_online);
         }
         let names = Vec::from_iter(all.iter().map(|vm| vm.name.clone()));
         let (running, stopped): (Vec<_>, Vec<_>) =
@@ -326,11 +331,11 @@ impl Handover {
         batch.clean_up(&Selection::of(&moved, WIDTH, "removing"), &|call| {
             let (db, _, id) = vm_of(call)?;
             if custody::released(&db, id).is_none()
-                || records::Handover::of(&db, id).is_none_or(|own| own.is_failover)
+                || site_records::Handover::of(&db, id).is_none_or(|own| own.is_failover)
             {
                 return Ok(false.into());
             }
-            sites::edit(call.node(), |db| Ok(order::leaving(db, vms::named(db, call)?)))?;
+            edits::apply(call.node(), |db| Ok(order::leaving(db, vms::named(db, call)?)))?;
             call.begin(&RemoveVm::new(&*call.fresh_db()?, call.name())?)
         });
         Ok(())
@@ -360,16 +365,15 @@ pub(crate) fn fail_back(call: &Call, SiteFailback { to, vms, trust }: SiteFailba
     })?;
     let to = Destination::parse(&to)?;
     let is_due = |vm: &&Resource| match custody::lost(&db, db.vm_id(vm)) {
-        Some(_) => {
-            records::Handover::of(&db, db.vm_id(vm)).is_some_and(|own| own.sent.is_some() && !own.is_failover)
-        }
+        Some(_) => site_records::Handover::of(&db, db.vm_id(vm))
+            .is_some_and(|own| own.sent.is_some() && !own.is_failover),
         None => Origin::of(&db, db.vm_id(vm)).is_some(),
     };
     let mut chosen = vms.iter().map(|name| edits::named_vm(&db, name)).collect::<Result<Vec<_>>>()?;
     chosen.sort_by_key(|vm| &vm.name);
     chosen.dedup_by_key(|vm| &vm.name);
     chosen.iter().filter(|vm| !is_due(vm)).try_for_each(|vm| custody::check_held(&db, vm))?;
-    if let Some(test) = chosen.iter().find(|vm| records::TestVm::of(&db, db.vm_id(vm)).is_some()) {
+    if let Some(test) = chosen.iter().find(|vm| site_records::TestVm::of(&db, db.vm_id(vm)).is_some()) {
         return Err(Problem::new(
             ProblemKind::Conflict,
             format!("{} is the copy of a test", test.name),

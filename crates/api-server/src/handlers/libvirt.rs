@@ -3,8 +3,8 @@
 use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::{Change, VmImport};
-use csv_tasks::kinds::export_vm::ExportVm;
-use csv_tasks::kinds::import_vm::ImportVm;
+use csv_tasks::vms::export_vm::ExportVm;
+use csv_tasks::vms::import_vm::ImportVm;
 
 pub(crate) fn import(call: &Call, VmImport { group }: VmImport) -> Result<Change> {
     call.begin(&ImportVm::new(call.node(), &*call.fresh_db()?, call.name(), group)?)

@@ -7,8 +7,8 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, Move, MoveHow, Problem};
 use csv_cluster::db::{ClusterDb, Command, Group, MoveCause, MoveKind, Resource};
 use csv_cluster::groups::manager::GroupView;
-use csv_tasks::pursuit::Pursuit;
-use csv_tasks::wait::Goal;
+use csv_tasks::watch::pursuit::Pursuit;
+use csv_tasks::watch::wait::Goal;
 use csv_types::NodeId;
 
 pub(crate) fn group(call: &Call, order: Move) -> Result<Change> {

@@ -9,7 +9,7 @@ use csv_api_client::text::word;
 use csv_cluster::db::{Applied, ClusterDb, Command};
 use csv_node_tools::request;
 
-use csv_tasks::kinds::format::{Format, label_name};
+use csv_tasks::volumes::format::{Format, label_name};
 use csv_types::config::LocalConfig;
 use csv_types::input;
 use std::path::Path;
@@ -117,7 +117,7 @@ fn check_addition(
         preferred: names::node_ids(db, preferred).map_err(Problem::invalid)?,
         label_epoch: csv_types::Epoch(0),
     };
-    csv_tasks::edits::rehearse(db, &[trial])?;
+    csv_tasks::config::edits::rehearse(db, &[trial])?;
     check_findable(call.node().config(), name, format.lun.as_ref())
 }
 

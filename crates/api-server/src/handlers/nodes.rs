@@ -9,10 +9,12 @@ use csv_cluster::db::volume::health::move_refusal;
 use csv_cluster::db::{self, AdminState, ClusterDb, Command, MoveCause};
 use csv_cluster::failover::PathState;
 use csv_cluster::groups::manager::GroupView;
-use csv_tasks::drained::{self, Guests};
-use csv_tasks::proxmox;
 use csv_tasks::runner::Job;
-use csv_tasks::watching::{self, held};
+use csv_tasks::vms::proxmox;
+use csv_tasks::watch::drained;
+use csv_tasks::watch::drained::Guests;
+use csv_tasks::watch::watching;
+use csv_tasks::watch::watching::held;
 use csv_types::NodeId;
 
 fn shown(db: &ClusterDb, view: &GroupView, status: &ClusterStatus, node: &db::Node) -> Node {

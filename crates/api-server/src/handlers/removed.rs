@@ -3,8 +3,9 @@
 use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::{Change, RemovedVm, ReplicaRemoval, VmPurge};
+use csv_tasks::removed;
 use csv_tasks::removed::purge::Purge;
-use csv_tasks::removed::{self, remote};
+use csv_tasks::removed::remote;
 use csv_tasks::runner::Job;
 
 pub(crate) fn list(call: &Call) -> Result<Vec<RemovedVm>> {

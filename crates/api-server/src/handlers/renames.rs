@@ -7,9 +7,10 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, Problem, VolumeRename};
 use csv_cluster::db::{ClusterDb, Command, DirectoryChange, Resource, Volume};
 use csv_file_helper::files::{OldPaths, Operation};
-use csv_tasks::paths::readable;
-use csv_tasks::worker::in_helper;
-use csv_tasks::{edits, volumes};
+use csv_tasks::config::edits;
+use csv_tasks::node::paths::readable;
+use csv_tasks::node::worker::in_helper;
+use csv_tasks::volumes;
 use csv_types::mount_point;
 use csv_vm::reply::GuestStatus;
 use std::path::Path;
@@ -78,7 +79,7 @@ fn check_unused(node: &dyn Backend, db: &ClusterDb, volume: &Volume) -> Result<(
             all.extend(running.map(|properties| (Resource { properties, ..resource.clone() }, true)));
         }
     }
-    let of_proxmox = csv_tasks::proxmox::used_paths(node, db);
+    let of_proxmox = csv_tasks::vms::proxmox::used_paths(node, db);
     let unknown = of_proxmox.as_ref().err().map(|why| format!("Proxmox VE cannot be checked ({why})"));
     let old = OldPaths {
         names: volume.directories.kept().cloned().collect(),

@@ -9,14 +9,16 @@ use csv_api_client::model::{
     SnapshotOffer, TransferStart,
 };
 use csv_file_helper::replication::Destination;
+use csv_tasks::config::guards;
+use csv_tasks::config::schedule::Plan;
 use csv_tasks::runner::Job;
-use csv_tasks::sites::{give, guards, passes, reporter};
+use csv_tasks::sites::{give, passes, reporter};
+use csv_tasks::sites::{replicas, transfer};
 use csv_tasks::snapshots::diff::Diff;
 use csv_tasks::snapshots::replica_set::{ReplicaSet, set_of};
-use csv_tasks::snapshots::schedule::Plan;
-use csv_tasks::snapshots::sets::{self, Inventory, Part};
+use csv_tasks::snapshots::sets;
+use csv_tasks::snapshots::sets::{Inventory, Part};
 use csv_tasks::snapshots::store::{Store, retrying};
-use csv_tasks::snapshots::{replicas, transfer};
 use csv_tasks::volumes;
 use csv_types::snapshot::Request;
 
@@ -57,7 +59,7 @@ pub(crate) fn adopt(
     };
     call.job(job, move |_, task| {
         let (node, key) = (task.node(), label.key());
-        label.vm.iter().try_for_each(|_| csv_tasks::volume_contents::note_vm_snapshot(node))?;
+        label.vm.iter().try_for_each(|_| csv_tasks::snapshots::note_vm_snapshot(node))?;
         let mut parts = replicas::received(node, &db, &volume, &label)?;
         label.arrival = Some(
             parts

@@ -9,13 +9,15 @@ use csv_cluster::db::{self, ClusterDb, Command, ResourceChange};
 
 use csv_node_tools::request;
 use csv_resource_host::types::share;
-use csv_tasks::edits::{self, is_active, is_wanted};
-use csv_tasks::pursuit::Pursuit;
-use csv_tasks::{paths, usage};
+use csv_tasks::config::edits;
+use csv_tasks::config::edits::{is_active, is_wanted};
+use csv_tasks::node::paths;
+use csv_tasks::vms::usage;
+use csv_tasks::watch::pursuit::Pursuit;
 use csv_vm::qemu;
 use std::path::Path;
 
-pub(super) use csv_tasks::edits::named_resource as named;
+pub(super) use csv_tasks::config::edits::named_resource as named;
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Resource>> {
     let db = call.node().db()?;
@@ -80,7 +82,7 @@ fn check_vm(call: &Call, db: &ClusterDb, after: &ClusterDb) -> Result<Vec<String
     let old = db.resources.get(call.name());
     // Its return would undo the edit.
     old.filter(|old| old.properties != new.properties)
-        .map_or(Ok(()), |old| csv_tasks::sites::custody::check_held(db, old))?;
+        .map_or(Ok(()), |old| csv_tasks::config::custody::check_held(db, old))?;
     let kept = old.map(files).unwrap_or_default();
     let added = Vec::from_iter(files(new).into_iter().filter(|file| !kept.contains(file)));
     check_template(old, new, files(new) == kept)?;
@@ -112,7 +114,7 @@ fn check_template(old: Option<&db::Resource>, new: &db::Resource, keeps_files: b
         return Err(Problem::invalid("the property template cannot be edited; use `csvctl vm template`"));
     }
     old.filter(|_| !keeps_files)
-        .map_or(Ok(()), |old| csv_tasks::templates::check_not_template(old, "given other disks"))
+        .map_or(Ok(()), |old| csv_tasks::config::templates::check_not_template(old, "given other disks"))
 }
 
 /// Names the edited properties that a running resource does not pick up.
@@ -166,7 +168,7 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
     let commands = [Command::ResourceRemove { name: removed.name.clone() }]
         .into_iter()
         .chain(handover)
-        .chain(csv_tasks::removed::recording(&db, removed));
+        .chain(csv_tasks::config::removal::recording(&db, removed));
     Ok(call.node().order_all(&db, commands.collect())?.into())
 }
 

@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::{Change, Problem};
-use csv_tasks::kinds::rolling_update::RollingUpdate;
+use csv_tasks::watch::rolling_update::RollingUpdate;
 
 fn named(call: &Call) -> Result<RollingUpdate> {
     let client = call

@@ -6,14 +6,17 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, Patch, Problem, Retention, Schedule, ScheduleSpec};
 use csv_cluster::db::ClusterDb;
 use csv_file_helper::replication::Destination;
-use csv_tasks::kinds::back_up_vm::check_full_every;
-use csv_tasks::paths::by_volume;
+use csv_tasks::backups::back_up_vm::check_full_every;
+use csv_tasks::config::custody;
+use csv_tasks::config::schedule;
+use csv_tasks::config::schedule::{DEFINITIONS, Definition, IN_USE, Plan, RUNS};
+use csv_tasks::node::paths::by_volume;
 use csv_tasks::runner::Job;
-use csv_tasks::sites::custody;
-use csv_tasks::snapshots::schedule::{self, DEFINITIONS, Definition, IN_USE, Plan, RUNS};
+use csv_tasks::sites::replicas;
+use csv_tasks::snapshots::retention;
 use csv_tasks::snapshots::sets::Inventory;
-use csv_tasks::snapshots::{replicas, vm};
-use csv_tasks::{backups, retention, volumes};
+use csv_tasks::vms::vm_snapshots;
+use csv_tasks::{backups, volumes};
 use csv_types::snapshot::{SNAPSHOTS_MAX, check_name};
 use std::collections::BTreeSet;
 
@@ -104,9 +107,11 @@ fn check(call: &Call, db: &ClusterDb, spec: &mut ScheduleSpec) -> Result<()> {
     spec.proxmox_guests.sort_unstable();
     spec.proxmox_guests.dedup();
     let paths = match &spec.vm {
-        Some(name) => vm::paths(call.node(), db, names::machine(db, name).map_err(Problem::invalid)?)?,
+        Some(name) => {
+            vm_snapshots::paths(call.node(), db, names::machine(db, name).map_err(Problem::invalid)?)?
+        }
         None if !spec.proxmox_guests.is_empty() => {
-            csv_tasks::proxmox::replica_paths(call.node(), &spec.proxmox_guests, false)?
+            csv_tasks::vms::proxmox::replica_paths(call.node(), &spec.proxmox_guests, false)?
         }
         None => spec.paths.clone(),
     };

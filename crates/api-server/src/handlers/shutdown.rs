@@ -5,8 +5,8 @@ use crate::{Result, names};
 use csv_api_client::model::{Change, DespiteGuests, FileHolder, Shutdown, ShutdownStage};
 use csv_cluster::db::{ClusterDb, Command, EventKind, GroupState, Level, Node, StopStage};
 use csv_cluster::stop;
-use csv_tasks::running_guests;
-use csv_tasks::sites::guards;
+use csv_tasks::config::guards;
+use csv_tasks::vms::running_guests;
 
 const WARNINGS_MAX: usize = 50;
 

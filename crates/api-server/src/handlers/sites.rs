@@ -9,10 +9,12 @@ use csv_api_client::model::{
 };
 use csv_cluster::db::ClusterDb;
 use csv_cluster::groups::site_watch::{self, START_UNANSWERED};
-use csv_tasks::edits;
-use csv_tasks::kinds::remove_vm::RemoveVm;
-use csv_tasks::sites::records::{TestVm, VmRecord};
-use csv_tasks::sites::{self, custody, guards, map, plan, reporter, roster, state};
+use csv_tasks::config::edits;
+use csv_tasks::config::site_records::{TestVm, VmRecord};
+use csv_tasks::config::{custody, guards};
+use csv_tasks::removed::remove_vm::RemoveVm;
+use csv_tasks::sites;
+use csv_tasks::sites::{map, plan, reporter, roster, state};
 use csv_tasks::snapshots::sets::Part;
 use std::collections::BTreeSet;
 
@@ -32,7 +34,7 @@ pub(crate) fn edit(call: &Call, SiteSettings { start_unanswered }: SiteSettings)
 
 pub(crate) fn start(call: &Call) -> Result<Change> {
     let (node, view) = (call.node(), call.node().view()?);
-    let has_changed = sites::edit(node, |db| Ok(guards::overriding(db, &view)))?;
+    let has_changed = edits::apply(node, |db| Ok(guards::overriding(db, &view)))?;
     if has_changed {
         node.event(
             "resource-warning",
@@ -115,7 +117,7 @@ pub(crate) fn remove_tests(call: &Call) -> Result<Change> {
             vms::stop(call, VmStop { how: Some(StopHow::Kill) })
         });
         batch.phase(&Selection::of(&names, WIDTH, "removing"), &|call| {
-            sites::edit(call.node(), |db| Ok(edits::leaving_start_order(db, vms::named(db, call)?)))?;
+            edits::apply(call.node(), |db| Ok(edits::leaving_start_order(db, vms::named(db, call)?)))?;
             call.begin(&RemoveVm::of_test(&*call.fresh_db()?, call.name())?)
         });
         Ok(())

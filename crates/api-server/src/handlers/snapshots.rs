@@ -8,16 +8,20 @@ use csv_api_client::model::{
     Remedy, Role, Snapshot, SnapshotFilter, SnapshotHold, SnapshotQuery, SnapshotRestore, Snapshots,
     UsagePage, UsagePageQuery, VmClone, VmRestore,
 };
-use csv_tasks::kinds::clone_vm::CloneVm;
-use csv_tasks::kinds::new_file::{Contents, NewFile};
-use csv_tasks::kinds::restore_files::RestoreFiles;
-use csv_tasks::kinds::restore_vm::RestoreVm;
-use csv_tasks::paths::by_volume;
+use csv_tasks::node::paths::by_volume;
+use csv_tasks::sites::replicas;
+use csv_tasks::snapshots;
 use csv_tasks::snapshots::diff::Diff;
-use csv_tasks::snapshots::sets::{self, Inventory, Part, Wanted};
+use csv_tasks::snapshots::sets;
+use csv_tasks::snapshots::sets::{Inventory, Part, Wanted};
+use csv_tasks::snapshots::stamp;
 use csv_tasks::snapshots::store::{Outcome, Store};
-use csv_tasks::snapshots::{replicas, stamp, vm};
+use csv_tasks::vms::clone_vm::CloneVm;
+use csv_tasks::vms::restore_files::RestoreFiles;
+use csv_tasks::vms::restore_vm::RestoreVm;
+use csv_tasks::vms::vm_snapshots;
 use csv_tasks::volumes;
+use csv_tasks::volumes::new_file::{Contents, NewFile};
 use csv_types::snapshot::{Request, check_name};
 
 fn inventory(call: &Call, volume: Option<&str>, prefix: &str, with_usage: bool) -> Result<Inventory> {
@@ -37,7 +41,7 @@ pub(crate) fn list(call: &Call) -> Result<Snapshots> {
         inventory(call, volume.as_deref(), &prefix, usage == Some(true))?;
     parts.retain(|part| part.label().name.starts_with(&prefix));
     let db = call.node().db()?;
-    parts.retain(|part| vm.as_ref().is_none_or(|name| vm::is_of(&db, part, name)));
+    parts.retain(|part| vm.as_ref().is_none_or(|name| vm_snapshots::is_of(&db, part, name)));
     let (mut snapshots, names) =
         (views(call.node(), &parts, call.session.role), crate::names::vms_by_id(&db));
     for snapshot in &mut snapshots {
@@ -194,14 +198,19 @@ pub(crate) fn clone(call: &Call, NewClone { source, target }: NewClone) -> Resul
 pub(crate) fn of_vm(call: &Call, NewVmSnapshot { name, freeze }: NewVmSnapshot) -> Result<Change> {
     let db = call.node().fresh_db()?;
     let machine = super::vms::named(&db, call)?.name.clone();
-    let (prefix, now_unix_ms) = (vm::prefix(&machine), call.node().view()?.now_unix_ms);
+    let (prefix, now_unix_ms) = (snapshots::prefix(&machine), call.node().view()?.now_unix_ms);
     let short = name.unwrap_or_else(|| stamp(now_unix_ms));
     let short = short.strip_prefix(&prefix).unwrap_or(&short);
     let name = format!("{prefix}{short}");
     check_name(short).and(check_name(&name)).map_err(Problem::invalid)?;
     call.task(format!("Take snapshot {name}"), move |api, task| {
-        let (parts, note) =
-            vm::take(task, &machine, Wanted::manual(task, name), freeze != Some(false), &task.report())?;
+        let (parts, note) = vm_snapshots::take(
+            task,
+            &machine,
+            Wanted::manual(task, name),
+            freeze != Some(false),
+            &task.report(),
+        )?;
         task.note(note);
         task.set_result(views(&*api.node, &parts, Role::Read));
         Ok(())

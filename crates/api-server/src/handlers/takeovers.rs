@@ -7,15 +7,19 @@ use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::{BatchOutcome, Change, Problem, ReturnedVm, SiteReturn, VmStop};
 use csv_cluster::db::ClusterDb;
-use csv_tasks::kinds::recover_vm::{Mode, RecoverVm, held_writes};
-use csv_tasks::kinds::rename_vm::RenameVm;
-use csv_tasks::names::uuid;
-use csv_tasks::sites::records::{Arrival, Lost, VmRecord};
-use csv_tasks::sites::requests::{self, Request};
-use csv_tasks::sites::{self, custody, passes};
+use csv_tasks::config::custody;
+use csv_tasks::config::edits;
+use csv_tasks::config::site_records::{Arrival, Lost, VmRecord};
+use csv_tasks::node::names::uuid;
+use csv_tasks::sites;
+use csv_tasks::sites::passes;
+use csv_tasks::sites::recover_vm::{Mode, RecoverVm, held_writes};
+use csv_tasks::sites::requests;
+use csv_tasks::sites::requests::Request;
+use csv_tasks::snapshots::prefix;
 use csv_tasks::snapshots::replica_set::{ReplicaSet, order_by_paths, set_of};
 use csv_tasks::snapshots::sets::Part;
-use csv_tasks::snapshots::vm::prefix;
+use csv_tasks::vms::rename_vm::RenameVm;
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
@@ -110,7 +114,7 @@ impl Offer {
         task.note(deleted.err().map(|problem| {
             format!("the earlier snapshots of the move of {name} were not deleted: {}", problem.detail)
         }));
-        sites::edit(task, |db| {
+        edits::apply(task, |db| {
             Ok(Vec::from_iter(requests::resolving(db, self.id, batch.outcome(name)).filter(|_| !check)))
         })
         .map(drop)
@@ -123,7 +127,7 @@ pub(crate) fn take_over(call: &Call, mut step: SiteReturn) -> Result<Change> {
         let (id, outcome) =
             (uuid(id)?, BatchOutcome { vm: String::new(), error: Some(why.clone()), warning: None });
         let is_its = |db: &ClusterDb| Request::open(db, id).map(|own| own.task) == step.request;
-        sites::edit(call.node(), |db| {
+        edits::apply(call.node(), |db| {
             Ok(Vec::from_iter(requests::resolving(db, id, outcome.clone()).filter(|_| is_its(db))))
         })?;
     }
@@ -142,8 +146,11 @@ pub(crate) fn take_over(call: &Call, mut step: SiteReturn) -> Result<Change> {
     order_by_paths(names.iter().map(|name| (name, all[name].replicas.as_slice())), &mut after);
     let in_order = Selection { after, needs, ..Selection::of(&names, WIDTH, "") };
     let doing = if step.check { "Check the takeover of" } else { "Take over" };
-    let title =
-        format!("{doing} {} from {}", csv_tasks::names::told(names.iter().map(String::as_str)), step.from);
+    let title = format!(
+        "{doing} {} from {}",
+        csv_tasks::node::names::told(names.iter().map(String::as_str)),
+        step.from
+    );
     batches::in_phases(call, title, names, move |batch| {
         batch.phase(&in_order.reversed("stopping"), &|call| all[call.name()].stop(call, &step));
         let renamed = Vec::from_iter(renamed.into_iter().filter(|name| !batch.has_failed(name)));

@@ -8,11 +8,13 @@ use csv_api_client::model::{
     BatchOutcome, Change, Deployment, DiskKind, Problem, ProblemKind, Remedy, TemplateSpec, VmDiskSpec,
 };
 use csv_cluster::db::{ClusterDb, Resource};
-use csv_tasks::deployment::{self, NewVm};
-use csv_tasks::kinds::clone_vm::{CloneVm, Deployed};
-use csv_tasks::kinds::make_template::MakeTemplate;
-use csv_tasks::snapshots::vm;
-use csv_tasks::{edits, paths};
+use csv_tasks::config::deployment;
+use csv_tasks::config::deployment::NewVm;
+use csv_tasks::config::edits;
+use csv_tasks::node::paths;
+use csv_tasks::vms::clone_vm::{CloneVm, Deployed};
+use csv_tasks::vms::make_template::MakeTemplate;
+use csv_tasks::vms::vm_snapshots;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
@@ -29,7 +31,7 @@ pub(crate) fn put(call: &Call, TemplateSpec { template }: TemplateSpec) -> Resul
 
 /// The directory in which each VM gets its own, and whether that is on the volume of all the template's files.
 fn parent(call: &Call, db: &ClusterDb, template: &Resource, typed: Option<&str>) -> Result<(String, bool)> {
-    let (node, files) = (call.node(), vm::paths(call.node(), db, template)?);
+    let (node, files) = (call.node(), vm_snapshots::paths(call.node(), db, template)?);
     let own = paths::by_volume(node, db, &files)?;
     let default = own.keys().next().map(|volume| db.volumes[volume].directory().as_str());
     let name = typed.or(default).unwrap_or_default();

@@ -4,8 +4,8 @@ use super::{resources, vm_devices};
 use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::{Change, Problem, ResourceSpec, VmEdit, VmNicSpec, VmSizeSpec};
-use csv_tasks::edits;
-use csv_tasks::vm_disks::Guest;
+use csv_tasks::config::edits;
+use csv_tasks::vms::vm_disks::Guest;
 use csv_vm::{devices, qemu};
 use std::collections::BTreeMap;
 

@@ -10,12 +10,14 @@ use csv_api_client::model::{
 };
 use csv_api_client::text::word;
 use csv_cluster::db::{ClusterDb, Command, Resource, ResourceState};
-use csv_tasks::edits::{self, has_neighbour};
-use csv_tasks::kinds::reboot::Reboot;
-use csv_tasks::kinds::remove_vm::RemoveVm;
-use csv_tasks::kinds::rename_vm::RenameVm;
-use csv_tasks::placement;
-use csv_tasks::sites::{custody, passes};
+use csv_tasks::config::custody;
+use csv_tasks::config::edits;
+use csv_tasks::config::edits::has_neighbour;
+use csv_tasks::removed::remove_vm::RemoveVm;
+use csv_tasks::sites::passes;
+use csv_tasks::vms::reboot::Reboot;
+use csv_tasks::vms::rename_vm::RenameVm;
+use csv_tasks::watch::placement;
 
 pub(super) fn named<'a>(db: &'a ClusterDb, call: &Call) -> Result<&'a Resource> {
     names::machine(db, call.name()).map_err(Problem::not_found)
@@ -111,7 +113,7 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
         return call.begin(&RemoveVm::new(&db, &machine.name)?);
     }
     // They would stay protected.
-    csv_tasks::templates::check_not_template(machine, "removed without its disks")?;
+    csv_tasks::config::templates::check_not_template(machine, "removed without its disks")?;
     let change = Change::from(call.node().order_all(&db, edits::removal(&db, machine)?)?);
     let released = passes::release_replicas(call.node(), &db, db.vm_id(machine));
     Ok(change.with_notes(
@@ -121,7 +123,7 @@ pub(crate) fn remove(call: &Call) -> Result<Change> {
 
 pub(crate) fn reboot(call: &Call) -> Result<Change> {
     let db = call.fresh_db()?;
-    let warnings = csv_tasks::usage::check_writes(call.node(), named(&db, call)?)?;
+    let warnings = csv_tasks::vms::usage::check_writes(call.node(), named(&db, call)?)?;
     crate::restarts::check_reboot(call.node(), &db, named(&db, call)?)?;
     Ok(call.begin(&Reboot::new(&db, call.name())?)?.with_notes(warnings))
 }
@@ -143,7 +145,7 @@ pub(crate) fn start(call: &Call) -> Result<Change> {
 fn run(call: &Call, keeps_history: bool) -> Result<Change> {
     let (node, db) = (call.node(), call.node().fresh_db()?);
     let machine = named(&db, call)?;
-    csv_tasks::templates::check_not_template(machine, "started")?;
+    csv_tasks::config::templates::check_not_template(machine, "started")?;
     node.order_all(&db, Vec::from_iter(custody::restarting(&db, db.vm_id(machine))))?;
     let (group, state) = (groups::named(&db, &machine.group)?, machine.status.state);
     if group.want_online

@@ -15,12 +15,13 @@ use csv_cluster::failover::PathState;
 use csv_cluster::groups::manager::GroupView;
 use csv_file_helper::files::{Intent, Subject};
 use csv_node_tools::request;
-use csv_tasks::kinds::grow::Grow;
+use csv_tasks::node::paths;
 use csv_tasks::runner::Job;
-use csv_tasks::running_guests;
-use csv_tasks::volume_contents;
+use csv_tasks::vms::running_guests;
+use csv_tasks::vms::usage;
+use csv_tasks::volumes::grow::Grow;
+use csv_tasks::volumes::volume_contents;
 use csv_tasks::volumes::{arrive, release, until};
-use csv_tasks::{paths, usage};
 use csv_types::admin::{self, Request};
 use csv_types::{NodeId, input};
 use std::time::{Duration, Instant};
@@ -151,7 +152,7 @@ fn switch(call: &Call, db: &ClusterDb, mut commands: Vec<Command>, online: bool)
         commands.extend(volume_contents::recording(call.node(), db, volume));
         // Its images cannot be read afterwards. One may have been rebased since it was last read.
         let _recorded_earlier =
-            usage::review(call.node(), csv_tasks::backing::with_images(db).cloned().collect());
+            usage::review(call.node(), csv_tasks::vms::backing::with_images(db).cloned().collect());
     }
     commands.push(match online {
         true => Command::VolumeBringOnline { name: name.clone() },

@@ -9,8 +9,10 @@ use csv_api_client::model::{
 };
 use csv_api_client::model::{Patch, ProblemKind};
 use csv_cluster::db::{self, ClusterDb, EventKind, Level};
+use csv_tasks::LOOK_EVERY;
 use csv_tasks::runner::Job;
-use csv_tasks::{LOOK_EVERY, tasks, watching};
+use csv_tasks::runner::tasks;
+use csv_tasks::watch::watching;
 use std::convert::Infallible;
 use tokio::sync::Semaphore;
 

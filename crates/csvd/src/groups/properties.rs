@@ -9,7 +9,7 @@ use csv_cluster::db::{ClusterDb, Command, LibraryType, NewResource};
 use csv_resource_host::api::{Form, Property, TypeInfo, check_properties};
 use csv_resource_host::host::public_refusal;
 use csv_resource_host::types;
-use csv_tasks::addresses::{Candidate, InUse};
+use csv_tasks::config::addresses::{Candidate, InUse};
 use csv_types::input;
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! Every pair of kinds. A new kind needs a row here.
 
 use super::*;
-use crate::testbed::{Node, root};
+use crate::node::testbed::{Node, root};
+use crate::runner::steps::Recovery;
 use csv_cluster::db::operation::{Ending, Stage};
 use csv_cluster::db::{Command, Operation, OperationChange};
 use csv_node_tools::testbed::Bed;
@@ -147,7 +148,7 @@ fn no_step_after_a_commit_point_can_be_undone_or_cancelled() {
             kind.name
         );
         let names = std::collections::BTreeSet::from_iter(
-            rules.iter().map(|rule| rule.name).chain([crate::machine::UNDO]),
+            rules.iter().map(|rule| rule.name).chain([crate::runner::steps::UNDO]),
         );
         assert_eq!(names.len(), rules.len() + 1, "{} has two steps of one name", kind.name);
     }

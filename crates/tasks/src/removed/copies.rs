@@ -1,12 +1,16 @@
 //! Finds the copies of removed VMs, and deletes some of them.
 
-use super::Removal;
-use crate::backup_retention::deletable;
-use crate::sites::records::VmRecord;
-use crate::sites::{custody, roster};
-use crate::snapshots::sets::{self, Inventory, Part};
+use crate::backups::backup_retention::deletable;
+use crate::config::backup_state;
+use crate::config::custody;
+use crate::config::removal::Removal;
+use crate::config::site_records::VmRecord;
+use crate::node::names;
+use crate::sites::roster;
+use crate::snapshots::sets;
+use crate::snapshots::sets::{Inventory, Part};
 use crate::snapshots::store::Filter;
-use crate::{Backend, Result, Running, backups, names};
+use crate::{Backend, Result, Running, backups};
 use csv_api_client::model::{Problem, RemovedVm, VmStanding};
 use csv_cluster::db::ClusterDb;
 use csv_file_helper::backup::{BackupJob, Listed};
@@ -237,7 +241,7 @@ fn check_removed(task: &Running, vm: Uuid) -> Result<()> {
 /// The removed VMs that have copies, or may have, by name.
 pub fn list(node: &dyn Backend) -> Result<Vec<RemovedVm>> {
     let db = node.db()?;
-    let search = Search::run(node, backups::targets(&db))?;
+    let search = Search::run(node, backup_state::targets(&db))?;
     let view = |(id, copies): (&Uuid, &Copies)| RemovedVm {
         name: copies.name.clone(),
         id: id.to_string(),

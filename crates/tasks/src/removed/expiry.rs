@@ -2,33 +2,27 @@
 //! the counts. They are counted as they are seen, so a clock that jumps or a cluster that was off costs only one.
 
 use super::copies::{Copies, Search, is_own};
-use super::{Removal, remote};
-use crate::backups::{self, SNAPSHOT_MARK};
-use crate::retention::{self, Dated};
+use super::remote;
+use crate::backups;
+use crate::config::backup_state::SNAPSHOT_MARK;
+use crate::config::guards::second_site;
+use crate::config::removal::Elapsed;
+use crate::config::removal::Removal;
+use crate::config::schedule::Plan;
+use crate::config::site_records::VmRecord;
 use crate::runner::Job;
-use crate::sites::guards::second_site;
-use crate::sites::records::VmRecord;
 use crate::snapshots::replica_set::{ReplicaSet, set_of};
-use crate::snapshots::schedule::Plan;
-use crate::snapshots::sets::{self, Part};
+use crate::snapshots::retention;
+use crate::snapshots::retention::Dated;
+use crate::snapshots::sets;
+use crate::snapshots::sets::Part;
 use crate::{Result, Running};
 use csv_api_client::model::{Retention, ScheduleRetention};
 use csv_cluster::db::{Claim, ClusterDb};
 use csv_file_helper::backup::Listed;
 use csv_types::snapshot::Owner;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
-
-/// What has begun of a schedule's calendar since the removal.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Elapsed {
-    /// The start of the last interval that was seen.
-    slot_unix_ms: u64,
-    intervals: u32,
-    /// As in [`Retention::periods`].
-    periods: [u32; 5],
-}
 
 impl Elapsed {
     fn advanced(&self, plan: &Plan, now_unix_ms: u64) -> Result<Elapsed> {
@@ -166,8 +160,9 @@ impl Expiring {
         let mut gone = BTreeSet::new();
         for shelf in self.copies.shelves.values() {
             let series = Vec::from_iter(shelf.iter().filter(is_in).filter(|listed| !listed.is_held));
-            let dropped =
-                crate::backup_retention::dropped(&series, |dated| retention::kept_exactly(&rules, dated))?;
+            let dropped = crate::backups::backup_retention::dropped(&series, |dated| {
+                retention::kept_exactly(&rules, dated)
+            })?;
             gone.extend(dropped.into_iter().cloned());
         }
         self.copies.delete_backups(task, self.id, |listed| gone.contains(&listed.name))?;
@@ -266,7 +261,7 @@ fn expire_at(task: &Running, host: &String, plans: &[Plan], vms: &mut [Expiring]
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::snapshots::schedule::tests::hourly;
+    use crate::config::schedule::tests::hourly;
 
     const HOUR_MS: u64 = 3_600_000;
 

@@ -1,10 +1,13 @@
 //! Deletes all copies of the removed VMs that had one name. It can be repeated, and continues after whatever it cannot delete.
 
 use super::copies::{Copies, Search, count};
-use super::{Removal, remote};
+use super::remote;
+use crate::config::backup_state;
+use crate::config::removal::Removal;
+use crate::config::site_records::VmRecord;
+use crate::node::names;
 use crate::runner::Job;
-use crate::sites::records::VmRecord;
-use crate::{Backend, Result, Running, backups, names};
+use crate::{Backend, Result, Running};
 use csv_api_client::model::{Problem, ProblemKind, Purged, Remedy};
 use csv_cluster::db::Claim;
 use std::collections::BTreeSet;
@@ -49,7 +52,7 @@ impl Purge {
     }
 
     fn search(&self, node: &dyn Backend) -> Result<Search> {
-        let mut search = Search::run(node, backups::targets(&*node.db()?))?;
+        let mut search = Search::run(node, backup_state::targets(&*node.db()?))?;
         search.vms.retain(|id, copies| self.selects(*id, &copies.name));
         Ok(search)
     }

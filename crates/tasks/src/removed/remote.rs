@@ -2,10 +2,11 @@
 
 use super::copies::{Copies, count};
 use super::expiry::expired;
+use crate::node::names;
 use crate::snapshots::replica_set::set_of;
 use crate::snapshots::sets::{Inventory, Part};
 use crate::snapshots::store::Filter;
-use crate::{Result, Running, names, sites};
+use crate::{Result, Running, sites};
 use csv_api_client::model::{Change, Problem, ReplicaRemoval, ReplicasLeft, ScheduleRetention};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -58,7 +59,7 @@ impl Request {
                 label.is_received
                     && label.vm.as_ref().is_some_and(|vm| {
                         (vm.id, vm.cluster) == (Some(id), Some(self.cluster))
-                            && !sites::custody::is_stale(&db, vm)
+                            && !crate::config::custody::is_stale(&db, vm)
                     })
             };
             let parts = inventory.parts.iter().filter(|_| db.vm_by_id(id).is_none()).filter(is_sent);

@@ -1,9 +1,11 @@
 use super::purge::Purge;
-use super::{Owners, Removal, expiry, list, remote};
-use crate::sites::records::VmRecord as _;
-use crate::snapshots::schedule::{DEFINITIONS, IN_USE};
-use crate::snapshots::testbed::Leader;
-use crate::{Backend, Result, edits};
+use super::{Owners, expiry, list, remote};
+use crate::config::edits;
+use crate::config::removal::Removal;
+use crate::config::schedule::{DEFINITIONS, IN_USE};
+use crate::config::site_records::VmRecord as _;
+use crate::schedules::testbed::Leader;
+use crate::{Backend, Result};
 use csv_api_client::model::{ReplicaRemoval, Retention, ScheduleRetention, VmStanding};
 use csv_cluster::db::Command;
 use csv_types::snapshot::{Label, VmLabel};
@@ -21,7 +23,7 @@ fn leader() -> Arc<Leader> {
         (DEFINITIONS.key("h").name().to_owned(), json!(definition).to_string()),
         (IN_USE.name().into(), "true".into()),
     ]);
-    ["web", "other"].into_iter().for_each(|name| bed.group(name, &[(name, crate::names::MACHINE, "")]));
+    ["web", "other"].into_iter().for_each(|name| bed.group(name, &[(name, crate::node::names::MACHINE, "")]));
     // In the middle of an interval.
     bed.now = bed.now.next_multiple_of(3_600_000) + 1_800_000;
     for (snapshot, name) in leader.snapshots.lock().iter_mut().zip(["web", "web", "web", "other"]) {

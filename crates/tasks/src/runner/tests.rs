@@ -1,10 +1,10 @@
 //! The runner, with a kind that adds a group for each step and fails or waits where properties tell it to.
 
+use super::kind::Step;
+use super::steps::Flow;
 use super::*;
 use crate::adoption;
-use crate::kinds::Step;
-use crate::machine::Flow;
-use crate::testbed::{Node, root};
+use crate::node::testbed::{Node, root};
 use csv_api_client::model::TaskState;
 use csv_node_tools::testbed::Bed;
 use parking_lot::Mutex;
@@ -42,7 +42,7 @@ impl Kind for Toy {
     }
 
     fn claims(&self) -> Vec<Claim> {
-        vec![Claim::Vm("vm".into()), crate::kinds::format::formatting()]
+        vec![Claim::Vm("vm".into()), crate::volumes::format::formatting()]
     }
 
     fn undo(&mut self, task: &Running) -> Result<Flow> {
@@ -151,7 +151,7 @@ fn a_blocked_operation_keeps_its_vm_stopped_until_it_finishes_or_is_abandoned() 
 #[test]
 fn a_task_waits_while_a_record_is_damaged() {
     let [leader, _] = nodes();
-    let kinds = vec![crate::backups::TARGETS.kind()];
+    let kinds = vec![crate::config::backup_state::TARGETS.kind()];
     *leader.ledger().records.lock() = csv_cluster::db::record::RecordCheck::new(kinds);
     set(&leader, "backup-targets", "{");
     let id = start(&leader);
@@ -167,9 +167,9 @@ fn a_task_waits_while_a_record_is_damaged() {
 fn the_property_of_an_interrupted_format_is_removed() {
     let [leader, _] = nodes();
     set(&leader, "formatting.n2", "1");
-    assert!(crate::migrate::is_pending(&leader.backend().db().unwrap()));
+    assert!(super::leftovers::is_pending(&leader.backend().db().unwrap()));
     adoption::look(&leader.backend()).unwrap();
-    assert!(!crate::migrate::is_pending(&leader.backend().db().unwrap()));
+    assert!(!super::leftovers::is_pending(&leader.backend().db().unwrap()));
     assert_eq!(leader.ended(&start(&leader)).state, TaskState::Done);
 }
 

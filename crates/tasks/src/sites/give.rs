@@ -1,13 +1,19 @@
 //! The part of a handover at the site that has the VM. Each function can be repeated, and so can the whole handover.
 
-use super::records::{Origin, VmRecord};
-use super::{custody, guards};
+use super::{replicas, transfer};
+use crate::config::edits;
+use crate::config::site_records::{Origin, VmRecord};
+use crate::config::{custody, guards};
+use crate::node::paths;
+use crate::snapshots;
 use crate::snapshots::replica_set::place_of;
-use crate::snapshots::sets::{self, Inventory, Part, Wanted};
-use crate::snapshots::vm::Policies;
-use crate::snapshots::{replicas, stamp, transfer, vm};
-use crate::vm_disks::Guest;
-use crate::{Backend, Result, Running, edits, paths};
+use crate::snapshots::sets;
+use crate::snapshots::sets::{Inventory, Part, Wanted};
+use crate::snapshots::stamp;
+use crate::vms::vm_disks::Guest;
+use crate::vms::vm_snapshots;
+use crate::vms::vm_snapshots::Policies;
+use crate::{Backend, Result, Running};
 use csv_api_client::model::{Problem, ProblemKind};
 use csv_cluster::db::{ClusterDb, Resource};
 use csv_file_helper::replication::{self, Status};
@@ -102,7 +108,7 @@ impl Destination {
 /// Sends a snapshot of the VM's files for each of their volumes there. After an `earlier` pass, nothing is listed at either site.
 pub fn send(task: &Running, vm: &Resource, to: &Destination, earlier: Option<&Sent>) -> Result<Sent> {
     let db = task.node().fresh_db()?;
-    let (id, (label, is_running)) = (db.vm_id(vm), vm::describe(task, &db, vm)?);
+    let (id, (label, is_running)) = (db.vm_id(vm), vm_snapshots::describe(task, &db, vm)?);
     custody::check_held(&db, vm)?;
     if !edits::is_active(&db, vm) {
         Guest::fresh(task, &vm.name)?.check_not_saved()?;
@@ -112,7 +118,7 @@ pub fn send(task: &Running, vm: &Resource, to: &Destination, earlier: Option<&Se
     let kind = if to.is_failover { "failover" } else { "failback" };
     let name = format!(
         "{}{kind}-{}-{}",
-        vm::prefix(&vm.name),
+        snapshots::prefix(&vm.name),
         stamp(task.view()?.now_unix_ms),
         &sent.set.to_string()[..4]
     );
@@ -162,7 +168,7 @@ pub fn release(task: &Running, name: &str, to: &Destination, last: &Sent) -> Res
         }
         Ok(custody::releasing(db, db.vm_id(vm), &to.host, (last.set, to.is_failover)))
     };
-    super::edit(task, commands).map(drop)
+    crate::config::edits::apply(task, commands).map(drop)
 }
 
 #[cfg(test)]

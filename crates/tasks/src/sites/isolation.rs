@@ -1,9 +1,10 @@
 //! The copies of a test failover keep their addresses, so their bridge must not be one that real VMs use.
 
 use super::map;
-use super::records::{TestVm, VmRecord};
-use crate::worker::{SHORT_LIMIT_S, in_helper};
-use crate::{Backend, Result, names};
+use crate::config::site_records::{TestVm, VmRecord};
+use crate::node::names;
+use crate::node::worker::{SHORT_LIMIT_S, in_helper};
+use crate::{Backend, Result};
 use csv_api_client::model::{Problem, ProblemKind};
 use csv_cluster::db::ClusterDb;
 use csv_file_helper::files::{Operation, VmFilesJob};

@@ -2,45 +2,32 @@
 //!
 //! Each takeover raises a count that belongs to the VM, and the cluster with the higher count has the VM.
 
-pub mod custody;
 pub mod give;
-pub mod guards;
 pub mod isolation;
 pub mod map;
 #[cfg(test)]
 mod model;
-pub mod order;
 pub mod passes;
 pub mod plan;
-pub mod records;
+pub mod recover_vm;
+pub(crate) mod relatives;
+pub mod replicas;
 pub mod reporter;
 pub mod requests;
 pub mod roster;
 pub mod state;
+pub mod transfer;
 
-use crate::worker::in_helper;
-use crate::{Backend, Result, edits};
-use csv_cluster::db::{ClusterDb, Command};
+use crate::config::custody;
+use crate::config::edits;
+use crate::config::site_records::Lost;
+use crate::node::worker::in_helper;
+use crate::{Backend, Result};
 use csv_file_helper::files::Operation;
 use csv_file_helper::replication::LinkJob;
-use records::Lost;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
-
-/// Gives the commands that `plan` computes from the present database, unless what they change has changed meanwhile.
-pub fn edit(node: &dyn Backend, plan: impl Fn(&ClusterDb) -> Result<Vec<Command>>) -> Result<bool> {
-    let attempt = || {
-        let db = node.fresh_db()?;
-        let commands = plan(&db)?;
-        let key = |command: &Command| {
-            if let Command::Property { key, .. } = command { Some(key.clone()) } else { None }
-        };
-        let keys = Vec::from_iter(commands.iter().filter_map(key));
-        node.order_unless_changed(&db, &Vec::from_iter(keys.iter().map(String::as_str)), commands)
-    };
-    edits::until_current(attempt)
-}
 
 /// Turns a VM off and keeps it off, because another site has it. A shutdown could leave it on the network for minutes.
 pub fn give_up(node: &dyn Backend, id: Uuid, lost: &Lost) -> Result<()> {

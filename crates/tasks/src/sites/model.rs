@@ -1,12 +1,15 @@
 //! Random histories of one VM and two sites, with moves, edits, tests, lost links and lost sites at any step. The decisions are the
 //! product's. The model carries the messages, and knows which writes and edits each disk and copy really has.
 
-use super::plan::{self, Contact};
-use super::records::{Arrival, Handover, Lost, Origin, TestVm, VmRecord};
-use super::roster::{self, Record};
-use super::{custody, guards};
-use crate::edits::is_wanted;
-use crate::snapshots::sets::{Part, tests::part};
+use super::plan;
+use super::plan::Contact;
+use super::roster;
+use super::roster::Record;
+use crate::config::edits::is_wanted;
+use crate::config::site_records::{Arrival, Handover, Lost, Origin, TestVm, VmRecord};
+use crate::config::{custody, guards};
+use crate::snapshots::sets::Part;
+use crate::snapshots::sets::tests::part;
 use csv_api_client::model::{FailoverAction, SiteFailover, SiteRoster, TakenVms};
 use csv_cluster::db::{Command, Resource};
 use csv_cluster::groups::manager::GroupView;
@@ -128,7 +131,7 @@ impl Site {
     }
 
     fn remove(&mut self, name: &str) {
-        let commands = crate::edits::removal(&self.bed.db, &self.bed.db.resources[name]).unwrap();
+        let commands = crate::config::edits::removal(&self.bed.db, &self.bed.db.resources[name]).unwrap();
         self.apply(commands);
     }
 

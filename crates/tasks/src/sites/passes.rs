@@ -1,12 +1,13 @@
 //! The snapshots that moves between sites leave at both. The last set stays as the base of the next transfer, and as the second
 //! site's replica, until the VM has been replicated again.
 
-use super::records::{Arrival, Handover, Origin, VmRecord};
-use super::{custody, guards};
+use crate::config::site_records::{Arrival, Handover, Origin, VmRecord};
+use crate::config::{custody, guards};
+use crate::snapshots::prefix;
 use crate::snapshots::replica_set::{place_of, set_of};
-use crate::snapshots::sets::{self, Inventory, Part};
+use crate::snapshots::sets;
+use crate::snapshots::sets::{Inventory, Part};
 use crate::snapshots::store::Store;
-use crate::snapshots::vm::prefix;
 use crate::{Backend, Result, Running};
 use csv_api_client::model::Problem;
 use csv_cluster::db::ClusterDb;

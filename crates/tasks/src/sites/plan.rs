@@ -1,14 +1,16 @@
 //! Decides what a site failover does with each VM, and in which order.
 
-use super::custody::{lost, site_failovers};
 use super::map;
-use super::order::in_start_order;
-use super::records::{Handover, VmRecord};
-use super::roster::{self, Record};
+use super::roster;
+use super::roster::Record;
+use crate::config::custody::{lost, site_failovers};
+use crate::config::order::in_start_order;
+use crate::config::site_records::{Handover, VmRecord};
+use crate::node::names;
 use crate::snapshots::replica_set::{ReplicaSet, place_of};
 use crate::snapshots::sets::{Inventory, Part};
 use crate::snapshots::store::Filter;
-use crate::{Backend, Result, names};
+use crate::{Backend, Result};
 use csv_api_client::model::{
     FailoverAction, FailoverStep, Problem, ProblemKind, Remedy, RosterVm, SiteFailover,
 };
@@ -127,7 +129,7 @@ impl Candidate {
     #[must_use]
     pub fn reported_action(&self) -> FailoverAction {
         let is_template =
-            self.replicas.last().and_then(ReplicaSet::vm).is_some_and(crate::templates::is_template);
+            self.replicas.last().and_then(ReplicaSet::vm).is_some_and(crate::config::templates::is_template);
         match &self.record {
             _ if self.replicas.is_empty() => FailoverAction::NoReplica,
             Some(Record { removed_unix_ms: Some(_), .. }) => FailoverAction::Removed,

@@ -2,8 +2,9 @@
 //!
 //! A roster and its reply are complete, so they can be lost or repeated. One that arrives late is corrected by the next.
 
-use super::{guards, map, roster};
-use crate::snapshots::schedule::IN_USE;
+use super::{map, roster};
+use crate::config::guards;
+use crate::config::schedule::IN_USE;
 use crate::{Backend, Result};
 use csv_api_client::model::{SiteRequest, SiteRoster, TakenVms};
 use csv_cluster::db::ClusterDb;
@@ -153,7 +154,7 @@ impl Attempt {
         self.next_at = Some(Instant::now() + REPEAT - POLL);
         self.thread = std::thread::Builder::new()
             .name("roster".into())
-            .spawn(move || exchange(&*node, &host, &roster, crate::worker::SHORT_LIMIT_S))
+            .spawn(move || exchange(&*node, &host, &roster, crate::node::worker::SHORT_LIMIT_S))
             .ok();
     }
 }

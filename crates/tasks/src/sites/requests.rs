@@ -1,7 +1,7 @@
 //! The VMs that a failover here wants from a site that responds. The replies to that site's reports carry the request, since only
 //! it knows how to reach this one. A request lapses with its task. Nothing here does I/O.
 
-use super::records::VmRecord;
+use crate::config::site_records::VmRecord;
 use csv_api_client::model::{BatchOutcome, RequestedVm, SiteRequest};
 use csv_cluster::db::record::Table;
 use csv_cluster::db::{ClusterDb, Command};

@@ -1,14 +1,16 @@
 //! The list of its VMs that a cluster sends to its second site, and the records that the second site keeps of it. Nothing here does I/O.
 
-use super::custody::{lost, site_failovers, taking_over};
-use super::order::Unmet;
-use super::records::{Lost, Origin, TestVm, VmRecord};
-use super::{guards, map, requests};
+use super::recover_vm::RecoverVm;
+use super::{map, requests};
 use crate::Result;
-use crate::edits::{is_active, is_wanted};
-use crate::kinds::Kind as _;
-use crate::kinds::recover_vm::RecoverVm;
-use crate::names::{self, uuid};
+use crate::config::custody::{lost, site_failovers, taking_over};
+use crate::config::edits::{is_active, is_wanted};
+use crate::config::guards;
+use crate::config::order::Unmet;
+use crate::config::site_records::{Lost, Origin, TestVm, VmRecord};
+use crate::node::names;
+use crate::node::names::uuid;
+use crate::runner::kind::Kind as _;
 use csv_api_client::model::{RosterVm, SiteRoster, TakenVms};
 use csv_cluster::db::record::{Key, Table};
 use csv_cluster::db::{Claim, ClusterDb, Command, Resource};

@@ -1,11 +1,14 @@
 //! Where each VM is, as the API and the alerts show it. Nothing here does I/O.
 
-use super::custody::{self, Absence};
-use super::records::{Origin, TestVm, VmRecord};
+use super::plan;
 use super::roster::{Peer, Record};
-use super::{guards, plan};
-use crate::edits::{is_active, is_wanted};
-use crate::names;
+use crate::config::custody;
+use crate::config::custody::Absence;
+use crate::config::custody::START;
+use crate::config::edits::{is_active, is_wanted};
+use crate::config::guards;
+use crate::config::site_records::{Origin, TestVm, VmRecord};
+use crate::node::names;
 use csv_api_client::model::{Alert, AlertKind, Severity, Site, SitePeer, SitePlace, SiteVm};
 use csv_cluster::db::record::Key;
 use csv_cluster::db::{ClusterDb, Resource};
@@ -15,8 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The host of the last failback.
 pub const FAILBACK_TO: Key<String> = Key::new("site-failback-to");
-pub(super) const START: &str =
-    "Restore the SSH connection. If you are sure that no VM has failed over, run `csvctl site start`.";
 
 fn shown(db: &ClusterDb, view: &GroupView, vm: &Resource) -> Option<SiteVm> {
     let id = db.vm_id(vm);

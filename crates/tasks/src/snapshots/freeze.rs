@@ -17,7 +17,7 @@ const WAIT_LIMIT: Duration = Duration::from_secs(600);
 const LAPSES_MAX: u32 = 2;
 const POLL: Duration = Duration::from_millis(100);
 
-pub(super) struct Freeze<'a> {
+pub(crate) struct Freeze<'a> {
     task: &'a Running,
     vm: &'a str,
     is_wanted: bool,
@@ -31,16 +31,16 @@ pub(super) struct Freeze<'a> {
 }
 
 impl<'a> Freeze<'a> {
-    pub(super) fn new(task: &'a Running, vm: &'a str, is_wanted: bool) -> Freeze<'a> {
+    pub(crate) fn new(task: &'a Running, vm: &'a str, is_wanted: bool) -> Freeze<'a> {
         Freeze { task, vm, is_wanted, holder: None, obstacle: None, lapses: 0, was_cut_short: false }
     }
 
     /// Whether the latest attempt is to be repeated, because the guest has not confirmed that it stayed frozen.
-    pub(super) fn was_cut_short(&mut self) -> bool {
+    pub(crate) fn was_cut_short(&mut self) -> bool {
         std::mem::take(&mut self.was_cut_short)
     }
 
-    pub(super) fn note(&self) -> Option<String> {
+    pub(crate) fn note(&self) -> Option<String> {
         let why = self.obstacle.as_ref()?;
         Some(format!("the snapshot is as after a power cut, because the guest could not be frozen: {why}"))
     }

@@ -2,9 +2,10 @@
 #![expect(clippy::wildcard_enum_match_arm, reason = "each script expects only a few requests")]
 
 use super::diff::Diff;
-use super::sets::{self, tests::part};
+use super::sets;
+use super::sets::tests::part;
 use super::store::Store;
-use super::testbed::Leader;
+use crate::schedules::testbed::Leader;
 use csv_api_client::model::{FileChange, Problem};
 use csv_types::snapshot::{Change, RefusalKind, Reply, Request};
 use parking_lot::Mutex;

@@ -1,30 +1,30 @@
-//! Snapshots across volumes, snapshots of VMs, and schedules. Each volume's coordinator does the work and holds the records.
+//! Snapshots across volumes. Each volume's coordinator does the work and holds the records.
 
-mod alerts;
 pub mod diff;
-mod due;
-mod freeze;
+pub(crate) mod freeze;
 #[cfg(test)]
 mod limit_tests;
-mod relatives;
-pub(crate) mod relief;
 pub mod replica_set;
-pub mod replicas;
-#[cfg(test)]
-mod retention_model;
-pub mod schedule;
-#[cfg(test)]
-mod schedule_tests;
-pub mod scheduler;
+pub mod retention;
 pub mod sets;
 pub mod store;
-#[cfg(test)]
-pub(crate) mod testbed;
-pub mod transfer;
-pub mod undo;
-pub mod vm;
 
-pub use alerts::alerts;
+use crate::{Backend, Result};
+use csv_cluster::db::record::Key;
+
+/// Exists from the first snapshot of a VM on.
+pub const VM_SNAPSHOTS: Key<bool> = Key::new("vm-snapshots");
+
+/// Precedes each snapshot of a VM, taken or received.
+pub fn note_vm_snapshot(node: &dyn Backend) -> Result<()> {
+    node.store(&VM_SNAPSHOTS, &true).map(drop)
+}
+
+/// What the names of a VM's snapshots start with.
+pub fn prefix(vm: &str) -> String {
+    let is_kept = |at: usize, c: char| c.is_alphanumeric() || at > 0 && "-.+".contains(c);
+    vm.chars().enumerate().map(|(at, c)| if is_kept(at, c) { c } else { '_' }).chain(['@']).collect()
+}
 
 /// A time as part of a name, such as `20261228T050000Z`.
 pub fn stamp(unix_ms: u64) -> String {

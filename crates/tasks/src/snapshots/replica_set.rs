@@ -99,7 +99,7 @@ impl ReplicaSet {
     }
 
     /// One part that stands for the set in the rules of retention.
-    pub(super) fn summary(&self) -> Part {
+    pub(crate) fn summary(&self) -> Part {
         let mut first = self.parts[0].clone();
         first.snapshot.is_held = self.parts.iter().any(|part| part.snapshot.is_held);
         first.snapshot.has_lost_files = self.parts.iter().any(|part| part.snapshot.has_lost_files);
@@ -109,8 +109,8 @@ impl ReplicaSet {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::super::sets::tests::part;
     use super::*;
+    use crate::snapshots::sets::tests::part;
 
     /// The replica of the file on `from` of a VM that has `disk.img` on both `A` and `B`.
     pub(crate) fn half(set: u128, from: &str, on: &str) -> Part {

@@ -1,7 +1,8 @@
 //! A snapshot as users see it: one part on each volume, all taken at one instant, with one name and one ID.
 
+use super::retention;
+use super::retention::Dated;
 use super::store::{Failure, Filter, Outcome, Report, Store, retrying, unexpected};
-use crate::retention::{self, Dated};
 use crate::{Backend, Result, Running};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{self, Problem, Remedy, Retention, Role, SnapshotOrigin, SnapshotVm};
@@ -164,7 +165,7 @@ impl Inventory {
         filter: Filter<'_>,
         needed: &[String],
     ) -> Inventory {
-        let (mut inventory, readable) = (Inventory::default(), crate::paths::readable(db));
+        let (mut inventory, readable) = (Inventory::default(), crate::node::paths::readable(db));
         let may_have = db.volumes.values().filter(|volume| volume.fs == "xfs");
         let list = |volume: &String| match readable[volume] {
             true => Store { node, volume }
@@ -253,8 +254,9 @@ impl Inventory {
 
     /// As [`Inventory::check_listed`], for a clean-up, which waits for a volume's failover but not for one that is down.
     pub fn check_online_listed(&self, db: &ClusterDb, is_needed: impl Fn(&String) -> bool) -> Result<()> {
-        let online =
-            crate::paths::readable(db).into_iter().filter_map(|(volume, is_up)| is_up.then_some(volume));
+        let online = crate::node::paths::readable(db)
+            .into_iter()
+            .filter_map(|(volume, is_up)| is_up.then_some(volume));
         self.check_listed(&Vec::from_iter(online.filter(is_needed)))
     }
 
@@ -424,7 +426,7 @@ impl<'a> Attempt<'a> {
             let (store, mut label) =
                 (Store { node: self.node, volume }, Box::new(Label { paths: own.clone(), ..label.clone() }));
             if let Some(vm) = &mut label.vm {
-                let root = crate::paths::absolute(self.node, volume, "").display().to_string();
+                let root = crate::node::paths::absolute(self.node, volume, "").display().to_string();
                 let whole = VmPart { set: label.id, volume: volume.clone(), ..VmPart::default() };
                 vm.part =
                     Some(VmPart { root, ..vm.part.take().filter(|part| part.is_failback).unwrap_or(whole) });

@@ -1,6 +1,6 @@
 //! The snapshots of one volume, as its coordinator serves them.
 
-use crate::worker::{COPY_LIMIT_S, follow_helper};
+use crate::node::worker::{COPY_LIMIT_S, follow_helper};
 use crate::{Backend, Result};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, UsagePage};
@@ -131,7 +131,7 @@ impl Store<'_> {
     }
 
     /// With `job`, the reply may be [`Reply::Working`].
-    pub(super) fn call(self, what: Request, job: Option<Uuid>) -> Outcome<Reply> {
+    pub(crate) fn call(self, what: Request, job: Option<Uuid>) -> Outcome<Reply> {
         self.call_within(what, job, None)
     }
 
