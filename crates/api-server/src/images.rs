@@ -77,22 +77,25 @@ pub(crate) fn warning(node: &dyn crate::Backend, command: &csv_cluster::db::Comm
 
 /// A disk without which one of these running VMs would not start again. One on a volume that hangs is none: the start waits for it.
 pub(crate) fn start_obstacle(node: &dyn crate::Backend, vms: Vec<Resource>) -> Option<String> {
-    let finding = find_briefly(node, move |db, mount_dir| {
+    find_briefly(node, move |db, mount_dir| {
         let mut findings = vms.iter().flat_map(|vm| flaws::check(db, mount_dir, vm));
-        findings.find(|finding| matches!(finding.flaw, Flaw::Missing | Flaw::Offline))
-    })?;
-    let is = if finding.flaw == Flaw::Missing {
-        "does not exist"
-    } else {
-        "is on a volume that was taken offline"
-    };
-    Some(format!("the disk {} of {} {is}", finding.paths.first()?.display(), finding.vm))
+        let Some(finding) = findings.find(|finding| matches!(finding.flaw, Flaw::Missing | Flaw::Offline))
+        else {
+            return vms.iter().find_map(|vm| flaws::start_refusal(db, mount_dir, vm));
+        };
+        let is = if finding.flaw == Flaw::Missing {
+            "does not exist"
+        } else {
+            "is on a volume that was taken offline"
+        };
+        Some(format!("the disk {} of {} {is}", finding.paths.first()?.display(), finding.vm))
+    })
 }
 
-fn find_briefly(
+fn find_briefly<T: Send + 'static>(
     node: &dyn crate::Backend,
-    find: impl FnOnce(&ClusterDb, &Path) -> Option<Finding> + Send + 'static,
-) -> Option<Finding> {
+    find: impl FnOnce(&ClusterDb, &Path) -> Option<T> + Send + 'static,
+) -> Option<T> {
     const LIMIT: Duration = Duration::from_secs(2);
     // More than the commands that run at once, so that only checks that hang use them up.
     static CHECKS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(64);

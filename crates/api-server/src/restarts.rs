@@ -5,8 +5,9 @@ use csv_api_client::model::{Problem, ProblemKind};
 use csv_cluster::db::{ClusterDb, Group, Resource, ResourceState};
 use csv_cluster::groups::fit;
 use csv_cluster::groups::manager::{GroupView, restart_obstacle};
-use csv_tasks::config::edits::{has_neighbour, is_wanted, named_group};
+use csv_tasks::config::edits::{has_neighbour, is_active, is_wanted, named_group};
 use csv_types::NodeId;
+use csv_vm::qemu::written_images;
 use std::time::{Duration, Instant};
 
 /// For the nodes to check an edit. A node of an earlier release checks only VMs.
@@ -22,7 +23,8 @@ pub(crate) fn check_reboot(node: &dyn Backend, db: &ClusterDb, vm: &Resource) ->
         std::thread::sleep(csv_tasks::LOOK_EVERY);
         view = node.view()?;
     }
-    let why = reboot_obstacle(db, &view, named_group(db, &vm.group)?, vm);
+    let why =
+        reboot_obstacle(db, &view, named_group(db, &vm.group)?, vm).or_else(|| disk_in_use(node, db, vm));
     refuse(&format!("reboot {}", vm.name), why.or_else(|| images::start_obstacle(node, vec![vm.clone()])))
 }
 
@@ -67,6 +69,20 @@ fn reboot_obstacle(db: &ClusterDb, view: &GroupView, group: &Group, vm: &Resourc
     let lack =
         fit::obstacle(view.reports.get(&owner)?, vm).map(|why| format!("{} {why}", db.node_name(owner)));
     lack.or_else(|| too_large(db, view, owner, vm))
+}
+
+/// A disk that a pending edit adds, and that another running VM writes. Its lock would refuse the start.
+fn disk_in_use(node: &dyn Backend, db: &ClusterDb, vm: &Resource) -> Option<String> {
+    let open = |vm: &Resource| Some(written_images(&node.guest_status(&vm.name)?.properties?));
+    let (present, mut added) = (open(vm)?, written_images(&vm.properties));
+    added.retain(|image| !present.contains(image));
+    let others = names::machines(db).filter(|other| other.name != vm.name && is_active(db, other));
+    others.take_while(|_| !added.is_empty()).find_map(|other| {
+        let image = written_images(&other.properties).into_iter().find(|image| added.contains(image))?;
+        open(other)?
+            .contains(&image)
+            .then(|| format!("{} is running with its disk {}", other.name, image.display()))
+    })
 }
 
 fn too_large(db: &ClusterDb, view: &GroupView, node: NodeId, vm: &Resource) -> Option<String> {

@@ -5,7 +5,7 @@ use crate::names;
 use csv_cluster::db::{ClusterDb, Command, GroupState, Resource, ResourceState, VolumeState};
 use csv_types::mount_point;
 use csv_vm::files::{Location, Locator};
-use csv_vm::qemu::may_have_edited_disks;
+use csv_vm::qemu::{disk_refusal, may_have_edited_disks};
 use csv_vm::reply::GuestStatus;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -91,6 +91,20 @@ pub(crate) fn check(db: &ClusterDb, mount_dir: &Path, vm: &Resource) -> Vec<Find
         }
     }
     flawed.into_iter().map(|(flaw, paths)| Finding { vm: vm.name.clone(), flaw, paths }).collect()
+}
+
+/// What a cold start would refuse about a VM's files on the volumes, besides the flaws of [`check`].
+pub(crate) fn start_refusal(db: &ClusterDb, mount_dir: &Path, vm: &Resource) -> Option<String> {
+    let volumes = readable(db);
+    let locator = Locator::new(mount_dir, &volumes, &|_| {});
+    let chains = locator.backing_files(&vm.kind, &vm.properties, &Default::default()).unwrap_or_default();
+    let boot = ["kernel", "initrd"].into_iter().filter_map(|key| vm.properties.get(key)).map(PathBuf::from);
+    let missing =
+        chains.into_values().flatten().chain(boot).find(|file| locator.locate(file) == Location::Missing);
+    missing.map(|file| format!("the file {} of {} does not exist", file.display(), vm.name)).or_else(|| {
+        let is_on_volume = |path: &Path| matches!(locator.locate(path), Location::OnVolume(_));
+        (vm.kind == names::MACHINE).then(|| disk_refusal(&vm.properties, is_on_volume))?
+    })
 }
 
 fn readable(db: &ClusterDb) -> BTreeMap<String, bool> {

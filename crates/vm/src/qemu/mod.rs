@@ -132,6 +132,7 @@ pub(crate) use migrate::in_uri;
 pub(crate) use needs::needs;
 pub(crate) use pending::SECRET;
 pub use pending::{Difference, differences, effective};
+pub use preflight::{disk_refusal, written_images};
 pub use process::installed_version;
 pub(crate) use qcow2::{MAGIC as QCOW2_MAGIC, backing_file};
 pub(crate) use save::{metadata_path, saved_images, saved_properties};

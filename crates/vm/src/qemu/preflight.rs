@@ -2,12 +2,13 @@
 
 use super::command::{Hardware, Start};
 use super::config::{Accelerator, Config, Serial};
-use super::disk::{Layer, holders};
+use super::disk::{Disk, Layer, holders};
 use super::firmware;
 use super::foreign;
 use super::process::User;
 use csv_resource_api::api::{Context, EventLevel, Failure};
 use csv_resource_api::run::Bounded;
+use csv_resource_api::settings::Properties;
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -73,6 +74,22 @@ pub(crate) fn check(
         && config.nics.iter().any(super::nic::Nic::can_use_vhost)
         && super::nic::knows_host_tunnel(&config.qemu, user);
     Ok(Opened { vhosts, knows_host_tunnel, ..opened })
+}
+
+/// Why a cold start would refuse one of the disks for which `is_checked` is true. They are only read. May hang with their storage.
+pub fn disk_refusal(properties: &Properties, is_checked: impl Fn(&Path) -> bool) -> Option<String> {
+    let disks = Config::read(properties).ok()?.disks.into_iter();
+    disks.filter(|disk| !disk.is_cd() && is_checked(&disk.path)).find_map(|disk| {
+        let disk = Disk { readonly: true, ..disk };
+        Some(disk.open(false).and_then(|_| foreign::refuse(&disk)).err()?.to_string())
+    })
+}
+
+/// The images that a VM opens for writing.
+#[must_use]
+pub fn written_images(properties: &Properties) -> Vec<PathBuf> {
+    let disks = Config::read(properties).map(|config| config.disks).unwrap_or_default();
+    disks.into_iter().filter(|disk| !disk.readonly && !disk.is_cd()).map(|disk| disk.path).collect()
 }
 
 fn open(config: &Config, start: Start, state_dir: &Path, user: Option<User>) -> Result<Opened, Failure> {
