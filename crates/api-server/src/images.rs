@@ -92,6 +92,16 @@ pub(crate) fn start_obstacle(node: &dyn crate::Backend, vms: Vec<Resource>) -> O
     })
 }
 
+/// The images that only a running guest still has, because they were deleted, renamed or replaced.
+pub(crate) fn lost_at_stop(node: &Arc<dyn crate::Backend>, vm: Resource) -> Option<Finding> {
+    let own = node.clone();
+    find_briefly(&**node, move |db, mount_dir| {
+        let status = |name: &str| own.guest_status(name);
+        let findings = flaws::check_running(db, mount_dir, &vm, &mut OpenImages::default(), status);
+        findings.into_iter().find(|finding| finding.flaw == Flaw::Missing)
+    })
+}
+
 fn find_briefly<T: Send + 'static>(
     node: &dyn crate::Backend,
     find: impl FnOnce(&ClusterDb, &Path) -> Option<T> + Send + 'static,

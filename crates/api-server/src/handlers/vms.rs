@@ -6,7 +6,8 @@ use crate::guest::{self, Halt};
 use crate::guests::Freshness;
 use crate::{Result, names, views};
 use csv_api_client::model::{
-    Change, GroupSpec, Problem, ResourceSpec, Role, Vm, VmRemoval, VmRename, VmSpec, VmStop,
+    Change, GroupSpec, Problem, ProblemKind, ResourceSpec, Role, StopHow, Vm, VmRemoval, VmRename, VmSpec,
+    VmStop,
 };
 use csv_api_client::text::word;
 use csv_cluster::db::{ClusterDb, Command, Resource, ResourceState};
@@ -174,6 +175,17 @@ pub(crate) fn stop(call: &Call, VmStop { how }: VmStop) -> Result<Change> {
     let db = call.node().fresh_db()?;
     let machine = named(&db, call)?;
     let is_active = edits::is_active(&db, machine);
+    if is_active
+        && how != Some(StopHow::Kill)
+        && let Some(lost) = crate::images::lost_at_stop(&call.api.node, machine.clone())
+    {
+        let next = "Rename the original back, or copy the data out from inside the guest. To give the data up, turn the VM off (kill).";
+        return Err(Problem::refusal(
+            ProblemKind::Conflict,
+            format!("{}. A stop would lose it", lost.text()),
+            next,
+        ));
+    }
     if let Some(verb) = how.filter(|_| is_active).map(word) {
         let kept = |problem: Problem| Problem {
             detail: format!("cannot {verb} {}; it keeps running: {}", machine.name, problem.detail),
