@@ -172,7 +172,7 @@ impl Call {
     /// As `Backend::order_all`, unless this is a rehearsal.
     pub(crate) fn order_all(&self, db: &ClusterDb, commands: Vec<Command>) -> Result<bool> {
         if !self.is_rehearsal {
-            return self.node().order_all(db, commands);
+            return self.node().order_if_current(db, commands);
         }
         let command = Box::new(Command::Batch(Batch { commands, ..Batch::default() }));
         self.node().ask(request::Rehearse { command }).map(|()| false)

@@ -8,6 +8,7 @@ use csv_api_client::model::{Alert, AlertKind, Change, Problem};
 use csv_cluster::db::record::{Kind, removal};
 use csv_cluster::db::{ClusterDb, volume};
 use csv_cluster::groups::{balance, fit, site_watch};
+use csv_tasks::config::addresses;
 use csv_tasks::config::deployment;
 use csv_tasks::config::schedule;
 use csv_tasks::config::site_records::{Arrival, Handover, Lost, Origin, TestVm, VmRecord as _};
@@ -52,6 +53,8 @@ pub fn kinds() -> Vec<Kind> {
         fit::CPU_MODELS.kind(),
         fit::MACHINE_TYPES.kind(),
         proxmox::HOSTS.kind(),
+        addresses::FORMER.kind(),
+        addresses::CHOICES.kind(),
         deployment::Lineage::TABLE.kind(),
         removal::Removal::TABLE.kind(),
         backing::FILE_USES.kind(),

@@ -9,6 +9,7 @@ use csv_cluster::db::{self, ClusterDb, Command, ResourceChange};
 
 use csv_node_tools::request;
 use csv_resource_host::types::share;
+use csv_tasks::config::addresses;
 use csv_tasks::config::edits;
 use csv_tasks::config::edits::{is_active, is_wanted};
 use csv_tasks::node::paths;
@@ -38,7 +39,9 @@ pub(super) fn edit(call: &Call, db: &ClusterDb, commands: Vec<Command>) -> Resul
     commands.iter().for_each(|command| drop(after.apply(&command.clone().by(csv_types::NodeId(0), 0))));
     check_share(call, db, &after)?;
     let warnings = check_vm(call, db, &after)?;
-    let change = Change::from(call.order_all(db, commands.clone())?).with_notes(warnings);
+    let records = after.resources.get(call.name()).map(|new| addresses::recording(db, new));
+    let all = [commands.clone(), records.unwrap_or_default()].concat();
+    let change = Change::from(call.order_all(db, all)?).with_notes(warnings);
     let notes = |command| [images::warning(call.node(), command), deferred(call, db, command)];
     Ok(change.with_notes(commands.iter().flat_map(notes).flatten()))
 }

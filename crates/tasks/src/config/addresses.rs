@@ -5,7 +5,8 @@
 use crate::Result;
 use crate::node::names;
 use csv_api_client::model::{Problem, ProblemKind};
-use csv_cluster::db::{Claim, ClusterDb, Resource, Witness};
+use csv_cluster::db::record::Table;
+use csv_cluster::db::{Claim, ClusterDb, Command, Resource, Witness};
 use csv_resource_api::api::address_with_prefix;
 use csv_types::groups::TEMPLATE;
 use csv_vm::qemu::cloud_init::{ADDRESS, DNS, GATEWAY, HOSTNAME, NETWORK_CONFIG};
@@ -19,6 +20,11 @@ type Properties = BTreeMap<String, String>;
 type Segment = (Option<String>, Option<u16>);
 
 const SERVICE: &str = "IPAddress";
+/// By a VM's ID: its latest addresses before edits. The guest has one until its next cold start, which only its node knows of.
+pub const FORMER: Table<Vec<IpAddr>> = Table::new("vm-former-addresses.1.");
+const FORMER_MAX: usize = 256;
+/// By the last byte of an address: counts the edits that have chosen one, so that two cannot choose it from the same database.
+pub const CHOICES: Table<u32> = Table::new("address-choices.1.");
 
 /// A resource as it is, or as it would be.
 #[derive(Debug, Clone, Copy)]
@@ -199,13 +205,63 @@ fn is_reserved(properties: &Properties, address: IpAddr) -> bool {
         || prefixes.filter_map(|(_, prefix)| IpNet::new(address, prefix).ok()).any(is_edge)
 }
 
-/// Refuses to start a VM beside one that has its address. Earlier releases have let a clone keep the original's.
-pub fn check_start(db: &ClusterDb, vm: &Resource) -> Result<()> {
-    if Candidate::from(vm).addresses().is_empty() {
+/// The commands that accompany an edit of a resource, which becomes `new`.
+#[must_use]
+pub fn recording(db: &ClusterDb, new: &Resource) -> Vec<Command> {
+    let old = db.resources.get(&new.name);
+    let (before, after) = (
+        old.map(|old| Candidate::from(old).addresses()).unwrap_or_default(),
+        Candidate::from(new).addresses(),
+    );
+    let last_byte = |address: &IpAddr| match address {
+        IpAddr::V4(address) => address.octets()[3],
+        IpAddr::V6(address) => address.octets()[15],
+    };
+    let chosen = BTreeSet::from_iter(after.iter().filter(|address| !before.contains(address)).map(last_byte));
+    let counts = chosen.into_iter().map(|byte| CHOICES.key(byte));
+    let mut commands = Vec::from_iter(counts.map(|key| key.set(&key.get(db).unwrap_or(0).wrapping_add(1))));
+    if let Some(vm) =
+        old.filter(|old| old.is_machine() && before.iter().any(|address| !after.contains(address)))
+    {
+        let key = FORMER.key(db.vm_id(vm));
+        let earlier = key.get(db).into_iter().flatten().filter(|address| !before.contains(address));
+        commands.push(key.set(&before.iter().copied().chain(earlier).take(FORMER_MAX).collect()));
+    }
+    commands
+}
+
+/// Refuses to start a VM beside one that has its address, or has had it and still runs with it. `running_with` returns the
+/// properties of a running guest.
+pub fn check_start(
+    db: &ClusterDb,
+    vm: &Resource,
+    running_with: impl Fn(&str) -> Option<Properties>,
+) -> Result<()> {
+    let own = Candidate::from(vm);
+    let wanted = own.addresses();
+    if wanted.is_empty() {
         return Ok(());
     }
+    let has_had = |other: &&Resource| {
+        other.name != vm.name
+            && super::edits::is_active(db, other)
+            && FORMER.key(db.vm_id(other)).get(db).iter().flatten().any(|address| wanted.contains(address))
+    };
+    for other in names::machines(db).filter(has_had) {
+        let Some(properties) = &running_with(&other.name) else { continue };
+        let present = Candidate { properties, ..other.into() };
+        if let Some(address) =
+            present.addresses().into_iter().find(|at| wanted.contains(at) && present.meets(own))
+        {
+            let detail = format!(
+                "VM {} runs with the address {address} until its reboot, so {} cannot start",
+                other.name, vm.name
+            );
+            return Err(Problem::new(ProblemKind::Conflict, detail, "Reboot that VM first."));
+        }
+    }
     let running = InUse::among(db, |of| super::edits::is_wanted(db, of) || super::edits::is_active(db, of));
-    running.conflicts(vm.into()).first().map_or(Ok(()), |conflict| Err(refusal(&vm.name, conflict)))
+    running.conflicts(own).first().map_or(Ok(()), |conflict| Err(refusal(&vm.name, conflict)))
 }
 
 /// Gives the copy `name` of a built-in VM its own host name, and makes it use DHCP if its addresses are taken. Returns a note then.
@@ -287,9 +343,29 @@ mod tests {
         let twin = Resource { name: "twin".into(), group: "shop".into(), ..db.resources["web"].clone() };
         db.resources.insert("twin".into(), twin.clone());
         assert_eq!(choice(&db, "twin", names::MACHINE, &vm(&[(ADDRESS, "10.0.0.10/24"), ("cpus", "2")])), "");
-        assert!(check_start(&db, &twin).is_err());
+        assert!(check_start(&db, &twin, |_| None).is_err());
         db.resources.remove("web");
-        assert!(check_start(&db, &twin).is_ok());
+        assert!(check_start(&db, &twin, |_| None).is_ok());
+    }
+
+    #[test]
+    fn an_address_is_in_use_until_the_guest_has_applied_its_edit() {
+        let mut db = cluster();
+        let web = db.resources["web"].clone();
+        let edited = Resource { properties: vm(&[(ADDRESS, "10.0.0.12/24")]), ..web.clone() };
+        for command in recording(&db, &edited) {
+            db.apply(&command.by(csv_types::NodeId(1), 0)).unwrap();
+        }
+        assert_eq!(CHOICES.key(12).get(&db), Some(1));
+        db.resources.insert("web".into(), edited.clone());
+        let new = Resource { name: "new".into(), ..web.clone() };
+        assert!(
+            check_start(&db, &new, |_| Some(web.properties.clone()))
+                .unwrap_err()
+                .detail
+                .contains("until its reboot")
+        );
+        assert!(check_start(&db, &new, |_| Some(edited.properties.clone())).is_ok());
     }
 
     #[test]

@@ -198,6 +198,7 @@ pub fn removal(db: &ClusterDb, machine: &db::Resource) -> Result<Vec<Command>> {
     commands.extend(TestVm::of(db, db.vm_id(machine)).map(|_| TestVm::removed(db.vm_id(machine))));
     commands.extend(Unmet::of(db, db.vm_id(machine)).map(|_| Unmet::removed(db.vm_id(machine))));
     commands.extend(Lineage::of(db, db.vm_id(machine)).map(|_| Lineage::removed(db.vm_id(machine))));
+    commands.extend(super::addresses::FORMER.key(db.vm_id(machine)).update(db, None));
     let owner = named_group(db, &machine.group)?.owner.filter(|_| is_alone || is_active(db, machine));
     rehearse(db, &commands).map_err(|problem| match owner {
         Some(owner) => {
@@ -275,12 +276,7 @@ pub fn rehearse(db: &ClusterDb, commands: &[Command]) -> Result<()> {
 pub fn apply(node: &dyn crate::Backend, plan: impl Fn(&ClusterDb) -> Result<Vec<Command>>) -> Result<bool> {
     let attempt = || {
         let db = node.fresh_db()?;
-        let commands = plan(&db)?;
-        let key = |command: &Command| {
-            if let Command::Property { key, .. } = command { Some(key.clone()) } else { None }
-        };
-        let keys = Vec::from_iter(commands.iter().filter_map(key));
-        node.order_unless_changed(&db, &Vec::from_iter(keys.iter().map(String::as_str)), commands)
+        node.order_if_current(&db, plan(&db)?)
     };
     until_current(attempt)
 }

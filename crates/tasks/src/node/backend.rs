@@ -126,6 +126,15 @@ impl dyn Backend {
         self.order_unless_changed(db, &[], commands)
     }
 
+    /// As `order_all`. It also fails with 412 if a record that the commands write has changed.
+    pub fn order_if_current(&self, db: &ClusterDb, commands: Vec<Command>) -> Result<bool> {
+        let key = |command: &Command| {
+            if let Command::Property { key, .. } = command { Some(key.clone()) } else { None }
+        };
+        let keys = Vec::from_iter(commands.iter().filter_map(key));
+        self.order_unless_changed(db, &Vec::from_iter(keys.iter().map(String::as_str)), commands)
+    }
+
     /// As `order_all`. It also fails with 412 if one of these properties has changed.
     pub fn order_unless_changed(
         &self,

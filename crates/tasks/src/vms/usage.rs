@@ -254,7 +254,7 @@ pub fn check_start(
             claim.vm() == Some(&vm.name) && !crate::config::edits::is_wanted(db, vm)
         })?;
         warnings.extend(check_writes(node, vm)?);
-        crate::config::addresses::check_start(db, vm)?;
+        crate::config::addresses::check_start(db, vm, |name| node.guest_status(name)?.properties)?;
         crate::config::custody::check_answered(db, vm)?;
     }
     Ok(warnings)
