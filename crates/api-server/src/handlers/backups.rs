@@ -37,7 +37,17 @@ pub(crate) fn targets(call: &Call) -> Result<Vec<String>> {
 
 pub(crate) fn list(call: &Call) -> Result<Vec<VmBackup>> {
     let (BackupFilter { directory, vm }, db) = (call.query()?, call.node().db()?);
-    let shelves = backups::list(call.node(), &db, &backups::directory(&directory)?, vm.as_deref())?;
+    let directory = backups::directory(&directory)?;
+    let shelves = backups::list(call.node(), &db, &directory, vm.as_deref())?;
+    let is_lost = |id: uuid::Uuid| {
+        backup_state::states(&db, id).get(&directory).is_some_and(|state| state.last_unix_ms.is_some())
+            && !shelves.iter().flatten().any(|listed| listed.shelf.vm == id)
+    };
+    let mut selected =
+        crate::names::machines(&db).filter(|of| vm.as_ref().is_none_or(|name| *name == of.name));
+    if selected.any(|of| is_lost(db.vm_id(of))) {
+        let _the_list_needs_no_quorum = backups::record_missing(call.node(), &directory);
+    }
     let names = crate::names::vms_by_id(&db);
     let named = |backup: VmBackup| VmBackup { current_vm: names.get(&backup.vm_id).cloned(), ..backup };
     Ok(shelves.iter().flatten().map(backups::view).map(named).collect())

@@ -349,6 +349,7 @@ impl BackUpVm {
         let succeed = |state: &mut backup_state::BackupState| {
             (state.last_unix_ms, state.error, state.failed_unix_ms) = (Some(created_unix_ms), None, None);
             state.unfrozen.clone_from(&self.unfrozen);
+            state.damage.take_if(|damage| damage == super::DISAPPEARED);
         };
         self.recording(task, succeed).map(|commands| task.commit_with(commands))
     }

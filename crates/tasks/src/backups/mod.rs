@@ -18,6 +18,8 @@ use std::path::{Component, Path, PathBuf};
 const PATH_BYTES_MAX: usize = 512;
 /// Backups of one VM that are deleted at a time, so that their claims fit into the record of a task.
 const DELETED_MAX: usize = 1000;
+/// The damage that the next backup ends.
+const DISAPPEARED: &str = "all its backups have disappeared";
 
 /// The claims on backups of one VM. They do not name the directory, which may have several paths.
 pub(crate) fn claims(shelf: &Shelf, names: &[String], access: Access) -> Vec<Claim> {
@@ -155,8 +157,7 @@ pub fn record_missing(node: &dyn Backend, directory: &str) -> Result<Vec<String>
         // A backup may have ended since the listing.
         let change = |state: &mut BackupState| {
             if state.last_unix_ms == known.last_unix_ms {
-                (state.last_unix_ms, state.damage) =
-                    (None, Some("all its backups have disappeared".to_owned()));
+                (state.last_unix_ms, state.damage) = (None, Some(DISAPPEARED.to_owned()));
             }
         };
         recording(node, id, directory, change)?.map(|command| node.order(command)).transpose()?;
