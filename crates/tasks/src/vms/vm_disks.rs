@@ -192,7 +192,8 @@ impl<'a> Guest<'a> {
             .then(|| qemu::changed(&self.vm.properties, change))
             .transpose()
             .map_err(refused)?;
-        let pending = match self.is_running()? {
+        let is_running = self.is_running()?;
+        let pending = match is_running {
             true => crate::decode::<DeviceChanged>(self.control(devices::CHANGE.0, change)?)?.pending,
             false if after.is_none() => self.on_volumes(DiskStep::Edit(change.clone()))?,
             false if self.is_saved() => {
@@ -200,9 +201,12 @@ impl<'a> Guest<'a> {
             }
             false => None,
         };
-        let repeat = |problem| Problem {
-            next: "The guest may have the change already. Repeat the command.".to_owned(),
-            ..problem
+        let repeat = |problem| match is_running {
+            true => Problem {
+                next: "The guest may have the change already. Repeat the command.".to_owned(),
+                ..problem
+            },
+            false => problem,
         };
         after.map(|after| self.store(&after)).transpose().map_err(repeat)?;
         let later = |why| {
