@@ -154,7 +154,11 @@ fn a_disk_on_no_volume_and_a_deleted_image_raise_alerts() -> anyhow::Result<()> 
 
     lab.sh(other, &format!("rm {image}"))?;
     NODES.iter().try_for_each(|node| wait_alert(&lab, node, DELETED, true))?;
-    groups.offline("vm")?;
+    for how in ["", "--save"] {
+        let said = lab.sh("n1", &format!("! csvctl vm stop vm {how} 2>&1"))?;
+        ensure!(said.contains(DELETED), "the stop failed for another reason: {said}");
+    }
+    lab.ctl("n1", &["vm", "stop", "vm", "--kill"])?;
     wait_alert(&lab, "n1", DELETED, false)?;
     lab.finish()
 }
