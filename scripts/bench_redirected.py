@@ -13,7 +13,9 @@ from contextlib import contextmanager
 from benchlib import COORDINATOR, VOLUME, Failure, Lab, Result, output, start_lab
 
 REDIRECTED = "n3"
-# The least ratios to the raw LUN and to SMB.
+# The least ratios to the raw LUN and to SMB. A 4 KiB I/O costs about 50 µs of CPU time, and 270 µs over SMB.
+# For 1 MiB, both ends encrypt and copy on the same two CPUs. Runs on Zen 3 give 1.8 to 2.4 times SMB's rate, so one
+# can miss that limit.
 LIMITS = {
     "randread-qd32": (0.20, 2.5),
     "randwrite-qd32": (0.20, 2.5),

@@ -24,8 +24,12 @@ TARGETS = {
     "aged-map": (10, 2),
     "fill-in-random-order": (2, 1.2),
     "scan-after-random-fill": (2, 1.2),
-    # docs/performance.md has the profiles of these two.
+    # Each discard waits for a journal commit, because a guest outlives its coordinator and must not see the old data
+    # again. Discards come one at a time and take 1 ms: 0.4 ms for the commit, and the rest for FUSE and the call.
+    # The default limit would allow 0.7 ms. On Zen 3 the job reaches 8.7.
     "fstrim-during-writes": (9, 2),
+    # Each write needs a layout, a reservation, zeros and a share of a commit: 580 µs of CPU time, with about 40 system
+    # calls and 8 context switches on the coordinator. Two CPUs are therefore the bottleneck. On Zen 3 it reaches 7.
     "16-vms-first-write": (9, 2),
     "fstrim-of-holes": (5, 2),
     "writes-during-fstrim": (5, 2),
