@@ -16,7 +16,7 @@ SUDO := $(if $(filter 0,$(shell id -u)),,$(CURDIR)/scripts/as-root.sh)
 CARGO_TEST := $(CARGO) test $(if $(SUDO),--config 'target."cfg(unix)".runner="$(SUDO)"')
 DOMAIN_TEST := $(CARGO) test --config 'target."cfg(unix)".runner="$(SUDO) $(CURDIR)/scripts/with-winbind-nss.sh"'
 
-.PHONY: help deps build console install install-node install-proxmox install-docs check-links reference deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers bench-guests
+.PHONY: help deps build console install install-node install-proxmox install-docs check-links reference pictures deb rpm man lab lab-down vm-demo bench bench-latency bench-upload bench-snapshots bench-backups bench-scale bench-balancer bench-peers bench-guests
 .PHONY: bench-copies bench-fleet bench-sites bench-redirected bench-workloads bench-files bench-locks bench-pages bench-size test-guest-image test-recipes test-templates test-repeats test-release lab-deps lab-build
 .PHONY: check test test-long suites test-build test-programs test-unit test-e2e test-console test-soak test-snapshots test-services test-disk-moves test-operations test-backups test-outages test-vm test-hosts test-hosts-again test-trouble test-pages test-pages-guest test-upgrade test-proxmox fuzz
 
@@ -29,6 +29,7 @@ help:
 	@echo "  make console        Build only the web console, in target/console"
 	@echo "  make man            Generate the csvctl manual pages, in out/man"
 	@echo "  make reference      Generate docs/reference and docs/openapi.json from the code"
+	@echo "  make pictures       Retake the pictures in docs/pictures from a lab"
 	@echo "  make deb, make rpm  Build the packages, in out/"
 	@echo "  make install        Install binaries, systemd units and documentation under DESTDIR"
 	@echo "Test"
@@ -187,6 +188,10 @@ lab: lab-build
 	@echo "  $(if $(SUDO),sudo )$(LAB_CSVCTL) lab crash n2          # power off the coordinator; 'lab restart n2' starts it again"
 	@echo "  make lab-down   # remove the lab"
 	@echo "Full report: $(CURDIR)/out/lab.html"
+
+pictures: lab-build
+	@scripts/deps.sh unit long backups
+	@$(SUDO) scripts/pictures.sh target/lab
 
 lab-down:
 	@$(SUDO) $(LAB_CSVCTL) lab down --name lab

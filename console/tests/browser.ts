@@ -70,9 +70,3 @@ export async function checkAccess(page: Page) {
     }).toPass({ timeout: test.info().timeout / 4 });
   }
 }
-
-export async function picture(page: Page, name: string) {
-  if (!process.env.CSV_TEST_UPDATE) return;
-  await expect(page.getByLabel("Loading")).toHaveCount(0);
-  await page.screenshot({ path: `../docs/pictures/${name}.png` });
-}

@@ -3,7 +3,7 @@ import { expect, type Page } from "@playwright/test";
 import { randomBytes } from "node:crypto";
 import fs from "node:fs";
 import type { Volume } from "../src/api/types";
-import { button, checkAccess, checkAxe, orders, picture, row, tab, test } from "./browser";
+import { button, checkAccess, checkAxe, orders, row, tab, test } from "./browser";
 import { confirm, expectRefusal } from "./forms";
 import { LAB_DIR, sh } from "./lab";
 import { api, expectDisabled, expectForbidden, signInAs } from "./session";
@@ -89,7 +89,6 @@ test("unused files and uploads can be deleted, and the disk of a VM cannot", asy
   await tab(page, "Files").click();
   const disk = row(page, "files", /web1\.img.*vm-web1 \(pid \d+\) on n\d/);
   await expect(disk.getByRole("cell", { name: "web1", exact: true })).toBeVisible();
-  await picture(page, "files");
   await checkAccess(page);
   await disk.getByRole("button", { name: "Delete" }).click();
   await expectRefusal(page, "Delete", "is used by VM web1");

@@ -5,7 +5,7 @@ import fs from "node:fs";
 import type { Group, Resource } from "../src/api/types";
 import { GROUP_DEFAULTS, RESOURCE_DEFAULTS } from "../src/forms/policy";
 import { layOut } from "../src/groups/layout";
-import { button, checkAccess, checkAxe, dialog, fact, go, heading, picture, row, tab, test } from "./browser";
+import { button, checkAccess, checkAxe, dialog, fact, go, heading, row, tab, test } from "./browser";
 import { address, DNS, resolve, startDns, writeNote } from "./client";
 import { csvctl, LAB, PASSWORD, sh } from "./lab";
 import { api, expectDisabled, expectForbidden, serve, signInAs } from "./session";
@@ -144,7 +144,6 @@ test("a file share group is created, and a client writes to the share", async ({
   const graph = page.getByRole("list", { name: "Resources in start order" });
   await expect(graph.getByRole("link")).toHaveText(["office-ip", "office-name", "office-share"]);
   await checkAccess(page);
-  await picture(page, "group");
 
   await graph.getByRole("link", { name: "office-share" }).press("Enter");
   await press(page, "Run a verb on office-share");
@@ -256,7 +255,6 @@ test("the example type is registered and operated through its manifest", async (
   await expect(page.getByRole("link", { name: "Manual" })).toHaveAttribute("href", /^https:/);
   await press(page, "Touch now on pulse");
   await expect(fact(page, "Manual touches")).toHaveText("1");
-  await picture(page, "extension");
   await confirm(page, "Reset counters on pulse", "Reset counters");
   await expect(fact(page, "Manual touches")).toHaveText("0");
   await press(page, "Run a verb on pulse");

@@ -1,18 +1,6 @@
 // An administrator's day, against a lab. Each scene begins where the one before has ended.
 import { expect, type Page } from "@playwright/test";
-import {
-  button,
-  checkAccess,
-  checkAxe,
-  dialog,
-  go,
-  heading,
-  orders,
-  picture,
-  row,
-  test,
-  timed,
-} from "./browser";
+import { button, checkAccess, checkAxe, dialog, go, heading, orders, row, test, timed } from "./browser";
 import { addUsers, csvctl, lab, PASSWORD, sh } from "./lab";
 import { expectDisabled, expectForbidden, serve } from "./session";
 
@@ -84,7 +72,6 @@ test("n3 is redirected and says why, and a failed path shows", async ({ page }) 
   await expect(row(page, "volumes", "Volume1")).toContainText(/n3 \w+-redirected it has no path to the LUN/);
   await expect(page.getByRole("region", { name: "Alerts" })).toContainText("n3");
   await checkAccess(page);
-  await picture(page, "overview");
   await page.getByRole("link", { name: "Volume1", exact: true }).click();
   await expect(row(page, "nodes", /^n1/)).toContainText("Directly to the LUN");
   await lab("fail-path", "n1");
@@ -164,9 +151,6 @@ test("a drain shows its plan, and the guest moves while it runs", async ({ page 
   await button(guest, "Serial line").click();
   await expectCounting(guest);
   await button(page, "Drain").click();
-  if (process.env.CSV_TEST_UPDATE)
-    await expect(guest.getByLabel("Memory sent")).toHaveAttribute("aria-valuenow", /[4-9]\d/);
-  await picture(guest, "vms");
   await expect(guest.getByRole("definition").nth(1)).toHaveText("n2", { timeout: 240_000 });
   await expectCounting(guest);
   await expect(row(page, "nodes", /^n1/)).toContainText("paused");
@@ -251,7 +235,6 @@ test("validation, history, groups and the token for a new node", async ({ page }
   await go(page, "volumes/Volume1");
   await expect(page.getByText(/Used: .*iB/)).toBeVisible();
   await checkAccess(page);
-  await picture(page, "volume");
 });
 
 test("the node that serves and coordinates crashes, and the events tell the story", async ({ page }) => {
@@ -270,7 +253,6 @@ test("the node that serves and coordinates crashes, and the events tell the stor
   await expect(row(page, "events", "(1004)")).toContainText("A node failed or is unreachable");
   await expect(row(page, "events", /fenced from .*Volume1/)).toBeVisible();
   await checkAccess(page);
-  await picture(page, "events");
   await lab("restart", "n2");
   await addUsers("n2");
 });
