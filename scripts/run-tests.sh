@@ -27,6 +27,7 @@ REPEATS=(
     api::ansible_makes_a_cluster
     coherence::ext4
     coherence::in_short_trouble
+    'compat::the_surface_of_(de46177|69eb7c3d|3e6d0e9f)'
     directories::a_subvolume_of_a_renamed_volume_survives_a_total_outage
     endurance::
     failover::a_burst_of_new_files_outlives_the_power_cut_on_ext4

@@ -43,11 +43,18 @@ fn the_surface_of_3e6d0e9f_is_kept() -> anyhow::Result<()> {
     surface_is_kept("compat/3e6d0e9f.txt", setup())
 }
 
+#[test]
+fn the_surface_of_f544aae6_is_kept() -> anyhow::Result<()> {
+    surface_is_kept("compat/f544aae6.txt", setup())
+}
+
 /// One after the other, because all samples have the same addresses.
 #[test]
 fn the_stored_data_of_every_level_opens() -> anyhow::Result<()> {
     csv_test_support::unless_privileged();
-    for (level, release) in [("2", "7fcfdc8"), ("4", "de46177"), ("7", "69eb7c3d"), ("10", "3e6d0e9f")] {
+    for (level, release) in
+        [("2", "7fcfdc8"), ("4", "de46177"), ("7", "69eb7c3d"), ("10", "3e6d0e9f"), ("11", "f544aae6")]
+    {
         let sample = format!("compat/{release}.tar.xz");
         run(Command::new("bash").args(["compat/stored.sh", "check", level, &sample]).arg(tools::csvctl()?))
             .with_context(|| sample)?;

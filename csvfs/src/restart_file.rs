@@ -324,7 +324,7 @@ mod tests {
     #[test]
     #[cfg(target_endian = "little")]
     fn the_restart_state_of_every_release_opens() {
-        for release in ["de46177", "69eb7c3d", "3e6d0e9f"] {
+        for release in ["de46177", "69eb7c3d", "3e6d0e9f", "f544aae6"] {
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::copy(format!("{}/../tests/compat/{release}.book", env!("CARGO_MANIFEST_DIR")), &file)
                 .unwrap();

@@ -47,6 +47,24 @@ record() {
         csvctl vm snapshot vm first'
     ((level < 10)) || steps+='
         mkdir $kept/vms; csvctl vm backup vm --to $kept/vms'
+    # A template with its VM, two VMs that have failed over to this site and a test copy. The other site then takes one back.
+    ((level < 11)) || steps+='
+        off="--memory 32 --set accelerator=tcg --set offline_action=kill --set nic=user"
+        data g 1 >golden.img; csvctl vm add golden --disk $PWD/golden.img $off; csvctl vm template golden
+        csvctl vm deploy golden web --address 192.0.2.11/24 --user ops
+        csvctl site map --bridge br0=br-dr
+        for vm in here away; do
+            data $vm 1 >$vm.img; csvctl vm add $vm --disk $PWD/$vm.img $off; csvctl vm snapshot $vm replica
+            csvctl snapshot send $vm@replica >/tmp/$vm; csvctl snapshot delete $vm@replica; csvctl vm remove $vm --disks
+            csvctl snapshot receive --volume Volume1 --trust </tmp/$vm
+        done
+        csvctl site failover here --test; csvctl site failover here away --force
+        away=$(csvctl db dump | jq -r .resources.away.id)
+        api site-rosters -d "{\"cluster\": \"$(cat /proc/sys/kernel/random/uuid)\", \"name\": \"first\", \"vms\":
+            [{\"id\": \"$away\", \"name\": \"away\", \"online\": true, \"priority\": 2000, \"site_failovers\": 9}]}"
+        csvctl vm stop here; csvctl vm stop here-test; csvctl vm start away && exit 1
+        history="/var/lib/csv/history/1/*/$(csvctl db dump | jq -r .resources.vm.id)"
+        eventually "test -s $history"; cat $history >$kept/history'
     steps+='
         csvctl cluster backup $kept/backup'
     ((level < 7)) || steps+='
@@ -59,6 +77,7 @@ record() {
     on n1 "$steps"
     cut_power
     ((level < 4)) || cp "$dir/n1/state/kept/book" "${sample%.tar.xz}.book"
+    ((level < 11)) || cp "$dir/n1/state/kept/history" "${sample%.tar.xz}.history"
     tar --create --sparse --exclude=smb --exclude=log --exclude='*.jsonl' --exclude='*.mounted' -C "$dir" "${STORED[@]}" | xz -9 >"$sample"
 }
 
@@ -95,6 +114,17 @@ check() {
         csvctl vm stop vm --kill; eventually "csvctl vm restore vm first"; data v 32 | cmp - vm.img'
     ((level < 10)) || on_volume n1 '
         data x 1 | dd of=vm.img conv=notrunc,fsync status=none; csvctl vm restore vm --from $kept/vms; data v 32 | cmp - vm.img'
+    ((level < 11)) || on_volume n1 '
+        csvctl vm start golden && exit 1
+        csvctl vm deploy golden next --address 192.0.2.11/24 && exit 1
+        csvctl vm deploy golden next --address 192.0.2.12/24; csvctl vm start web
+        for vm in web next; do data g 1 | cmp - "$(csvctl --json vm disks $vm | jq -r ".[0].path")"; done
+        api site-map | jq -e ".bridges.br0 == \"br-dr\""
+        api site | jq -e "[.vms[] | {(.vm): .place}] | add | .away == \"away\" and .here == \"here\""
+        csvctl vm start away && exit 1
+        csvctl site remove-test; csvctl vm show here-test && exit 1
+        csvctl vm start here; data here 1 | cmp - "$(csvctl --json vm disks here | jq -r ".[0].path")"'
+    on n1 'csvctl --json alert list | jq -e "all(.kind != \"record-damaged\")"'
     cut_power
     rm -r "$dir/n1/state/cluster"
     lab restart n1 --wait-s 0

@@ -34,6 +34,15 @@ fn cpus(series: &Series) -> Vec<Option<f64>> {
 }
 
 #[test]
+fn the_history_of_f544aae6_is_read() {
+    let file =
+        std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/compat/f544aae6.history")).unwrap();
+    let (records, rest) = file.as_chunks::<RECORD_BYTES>();
+    let records = Vec::from_iter(records.iter().map(|bytes| Record::decode(bytes).unwrap()));
+    assert!(rest.is_empty() && records.iter().any(|record| record.rates().is_some()));
+}
+
+#[test]
 fn nodes_and_restarts_add_up_to_one_history() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     for (node, record) in
