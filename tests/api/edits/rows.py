@@ -71,6 +71,7 @@ ORIGIN = {"created_unix_ms": 1, "id": "no id", "name": "a/b", "paths": []}
 
 CLUSTER = [
     Row("PUT /v1/cluster", "/v1/cluster", {"name": "{cluster}"}, bad={"name": "other"}),
+    Row("DELETE /v1/database/{name}", "/v1/database/none", elsewhere="the tests of csvctl damage records"),
     Row("POST /v1/feature-level", "/v1/feature-level"),
     Row("POST /v1/backup", "/v1/backup", again=ANEW),
     Row("POST /v1/balance", "/v1/balance", again=ANEW),
