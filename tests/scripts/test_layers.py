@@ -5,7 +5,11 @@ import unittest
 from pathlib import Path
 
 CRATES = Path(__file__).resolve().parents[2] / "crates"
-LAYERS = {"tasks": "node runner snapshots config watch volumes vms backups sites removed schedules"}
+LAYERS = {
+    "tasks": "node runner snapshots config watch volumes vms backups sites removed schedules",
+    "csvd": "node consensus network san supervisor volumes witness groups membership admin",
+}
+TESTS = re.compile(r"\b(tests|testbed|\w*model|\w+_tests)\b")
 
 
 def imported(file):
@@ -20,7 +24,7 @@ class LayerTests(unittest.TestCase):
             source, order = CRATES / crate / "src", layers.split()
             modules = {path.stem for path in source.iterdir()}
             for at, folder in enumerate(order):
-                files = [file for file in (source / folder).rglob("*.rs") if not re.search("test|model", file.name)]
+                files = [file for file in (source / folder).rglob("*.rs") if not TESTS.search(str(file.relative_to(source)))]
                 self.assertTrue(files, folder)
                 for file in files:
                     self.assertEqual(imported(file) & modules - set(order[: at + 1]), set(), file)

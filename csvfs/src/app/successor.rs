@@ -1,5 +1,5 @@
 //! A csvfs that is to take the place of another one, which still serves: it gets ready, and waits for csvd's word. Its standard output is
-//! a socket for that (`crates/csvd/src/successor.rs`).
+//! a socket for that (`crates/csvd/src/supervisor/successor.rs`).
 
 use crate::link::way;
 use crate::restart_file::RestartFile;

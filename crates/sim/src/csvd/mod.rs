@@ -1,5 +1,5 @@
 //! csvd of one node: consensus, its copy of the database, heartbeats, proposals; [`manager`] on the leader, an [`agent`] for
-//! each volume, the [`groups`], the [`witness`]. As crates/csvd/src/engine, with the pure state machines of csv-cluster.
+//! each volume, the [`groups`], the [`witness`]. As crates/csvd, with the pure state machines of csv-cluster.
 
 pub mod agent;
 pub mod groups;
