@@ -44,7 +44,10 @@ impl Worker {
         if self.report_health(&step, status) {
             return RETRY_MIN;
         }
-        self.cannot_take.take_if(|_| !matches!(step, Step::Take { .. }));
+        // These steps come between two attempts of one that keeps failing, and do not end its series.
+        let is_preparation =
+            matches!(step, Step::Suspend { .. } | Step::Admit { .. } | Step::Register { .. });
+        self.cannot_take.take_if(|_| !is_preparation && !matches!(step, Step::Take { .. }));
         if step == Step::Wait {
             self.notify_all(status);
             return match status.map(|status| status.role) {
@@ -54,8 +57,10 @@ impl Worker {
             };
         }
         let Err(error) = self.act(&step, status) else {
-            (self.retry, self.failed) = (RETRY_MIN, 0);
-            self.last_error.clear();
+            if !is_preparation {
+                (self.retry, self.failed) = (RETRY_MIN, 0);
+                self.last_error.clear();
+            }
             return Duration::ZERO;
         };
         self.remember_failure(&step, &error);

@@ -54,7 +54,8 @@ impl Worker {
             tested = fence_test::before_registration(node, proposer, &self.name, lun.path(), *generation);
         }
         let done = tested.and_then(|()| self.execute(step, status));
-        if registers {
+        // After a failed attempt, the step only requests the next key.
+        if registers && (done.is_err() || self.executor.registered().is_some()) {
             self.count_registrations(&done);
         }
         done

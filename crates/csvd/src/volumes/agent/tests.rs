@@ -181,9 +181,23 @@ fn no_takeover_follows_a_fence_that_failed() {
     rig.run_for(60_000);
     assert!(rig.world.lock().journal.iter().all(|(_, _, action)| !matches!(action, Action::Take { .. })));
     assert!(matches!(rig.volume().state, VolumeState::Starting { .. }));
+    assert!(rig.nodes[&1].1.agent.report().problem.unwrap().contains("the array refuses"));
     rig.world.lock().refuses_preempt = false;
     rig.run_for(2_000);
     rig.assert_owner(1);
+}
+
+#[test]
+fn a_registration_that_keeps_failing_pauses() {
+    let mut rig = Rig::new(World { refuses_register: true, ..World::default() });
+    rig.run_for(60_000);
+    let is_attempt =
+        |(_, node, action): &&(_, u32, Action)| *node == 1 && matches!(action, Action::Register(_));
+    let attempts = rig.world.lock().journal.iter().filter(is_attempt).count();
+    assert!((5..15).contains(&attempts), "{attempts}");
+    rig.world.lock().refuses_register = false;
+    rig.run_for(15_000);
+    assert!(rig.world.lock().keys.contains(&rig.key(1)));
 }
 
 #[test]

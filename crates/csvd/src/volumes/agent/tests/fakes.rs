@@ -37,6 +37,7 @@ pub(super) struct World {
     pub(super) has_no_reservations: bool,
     pub(super) cannot_abort: bool,
     pub(super) refuses_preempt: bool,
+    pub(super) refuses_register: bool,
 }
 
 /// One node's view of the world.
@@ -170,6 +171,7 @@ impl Fencing for Fake {
 
     fn register(&mut self, key: u64, older: &dyn Fn(u64) -> bool) -> Result<Option<String>> {
         self.record(Action::Register(key));
+        ensure!(!self.world.lock().refuses_register, "the array refuses");
         let keys = &mut self.world.lock().keys;
         keys.retain(|key| !older(*key));
         keys.insert(key);
