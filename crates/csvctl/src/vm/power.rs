@@ -7,6 +7,9 @@ use anyhow::{Context, Result, ensure};
 use csv_api_client::model::{self, Awaited, Resource, Vm, VmStop};
 use csv_types::groups::{DOMAIN, MACHINE};
 use serde_json::json;
+use std::time::{Duration, Instant};
+
+const SAVED_LIMIT: Duration = Duration::from_secs(15);
 
 /// How the guest ends.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -73,7 +76,21 @@ pub(super) fn stop(api: &Api, name: &str, StopHow { save, kill }: StopHow, no_wa
             "{name} is not running ({state}), so there is nothing to {verb}; `csvctl vm stop {name}` keeps it stopped"
         );
     }
-    switch(api, name, "stop", &VmStop { how }, no_wait)
+    switch(api, name, "stop", &VmStop { how }, no_wait)?;
+    if save && !no_wait && resource_of(api, name)?.kind == MACHINE { check_saved(api, name) } else { Ok(()) }
+}
+
+/// A guest that cannot be saved is stopped all the same. The API looks for saved states in the background.
+fn check_saved(api: &Api, name: &str) -> Result<()> {
+    let began = Instant::now();
+    while !api.get::<Vm>(&path("vms", name, ""))?.saved {
+        ensure!(
+            began.elapsed() < SAVED_LIMIT,
+            "{name} is off, but has no saved state, so its next start boots it; `csvctl events` shows why"
+        );
+        std::thread::sleep(SAVED_LIMIT / 50);
+    }
+    Ok(())
 }
 
 pub(super) fn reboot(api: &Api, name: &str) -> Result<()> {
