@@ -337,7 +337,7 @@ fn files_return_to_their_own_paths_and_a_failback_checks_first() -> Result<()> {
 }
 
 #[test]
-#[ignore = "takes five minutes, and needs sshd: make test-backups"]
+#[ignore = "takes ten minutes, and needs sshd: make test-backups"]
 fn twenty_writing_guests_move_there_and_back_twice() -> Result<()> {
     let sites = Sites::up("Replica")?;
     let empty_mib = sites.replicas_mib()?;
