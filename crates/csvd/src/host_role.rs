@@ -74,6 +74,11 @@ impl<T: Send + Sync + 'static> HostRole<T> {
         self.events.add("", kind, message);
     }
 
+    /// Unlike [`HostRole::node`], it does not wait for a witness that is stopping.
+    pub(crate) fn has_node(&self) -> bool {
+        self.node.lock().is_some()
+    }
+
     /// The error explains why this host is not a running node.
     pub(crate) fn node(&self) -> Result<Arc<T>> {
         if let Some((running, _)) = &*self.node.lock() {

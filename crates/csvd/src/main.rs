@@ -82,7 +82,8 @@ fn run(args: &Args) -> anyhow::Result<()> {
     let daemon = Daemon::start(config.clone(), events.clone(), args.witness)?;
     let role = &daemon.role;
     let check = role.part(|parts| in_control(&parts.node, &parts.volumes, &parts.groups));
-    let check = Box::new(move || check().unwrap_or(Ok(())));
+    let watched = role.clone();
+    let check = Box::new(move || if watched.has_node() { check().unwrap_or(Ok(())) } else { Ok(()) });
     let watchdog = Watchdog::start(config.watchdog.as_deref(), events.clone(), check)?;
     let collected = role.part(|parts| (parts.node.clone(), parts.volumes.clone(), parts.forwarder.clone()));
     std::thread::spawn(move || collect(&collected));
