@@ -269,6 +269,8 @@ struct Worker {
     seen_keys: Instant,
     retry: Duration,
     failed: u32,
+    /// The kind of step that these failures are of.
+    failed_step: Option<std::mem::Discriminant<csv_cluster::agent::Step>>,
     /// Why the takeover keeps failing.
     cannot_take: Option<String>,
     last_error: String,
@@ -294,6 +296,7 @@ impl Worker {
             seen_keys: node.clock.now(),
             retry: RETRY_MIN,
             failed: 0,
+            failed_step: None,
             cannot_take: None,
             last_error: String::new(),
             name: agent.name.clone(),

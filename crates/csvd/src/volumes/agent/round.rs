@@ -56,13 +56,13 @@ impl Worker {
                 None => CHECK_SOON,
             };
         }
-        let Err(error) = self.act(&step, status) else {
-            if !is_preparation {
-                (self.retry, self.failed) = (RETRY_MIN, 0);
-                self.last_error.clear();
-            }
-            return Duration::ZERO;
-        };
+        let (done, kind) = (self.act(&step, status), Some(std::mem::discriminant(&step)));
+        let is_same = self.failed_step == kind;
+        if done.is_ok() && (is_same || !is_preparation) || done.is_err() && !is_same {
+            (self.retry, self.failed, self.failed_step) = (RETRY_MIN, 0, kind);
+            self.last_error.clear();
+        }
+        let Err(error) = done else { return Duration::ZERO };
         self.remember_failure(&step, &error);
         let wait = self.retry;
         self.retry = (wait * 2).min(RETRY_MAX);
