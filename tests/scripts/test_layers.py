@@ -7,6 +7,8 @@ from pathlib import Path
 CRATES = Path(__file__).resolve().parents[2] / "crates"
 LAYERS = {
     "tasks": "node runner snapshots config watch volumes vms backups sites removed schedules",
+    "vm": "attributes bridge guest_stats hang lost_writes need pause stall stable template reply agent devices images disk_move "
+    "qemu files libvirt fit vm_copy references chain",
     "csvd": "node consensus network san supervisor volumes witness groups membership admin",
 }
 TESTS = re.compile(r"\b(tests|testbed|\w*model|\w+_tests)\b")
@@ -24,7 +26,8 @@ class LayerTests(unittest.TestCase):
             source, order = CRATES / crate / "src", layers.split()
             modules = {path.stem for path in source.iterdir()}
             for at, folder in enumerate(order):
-                files = [file for file in (source / folder).rglob("*.rs") if not TESTS.search(str(file.relative_to(source)))]
+                found = [*source.glob(f"{folder}.rs"), *(source / folder).rglob("*.rs")]
+                files = [file for file in found if not TESTS.search(str(file.relative_to(source)))]
                 self.assertTrue(files, folder)
                 for file in files:
                     self.assertEqual(imported(file) & modules - set(order[: at + 1]), set(), file)

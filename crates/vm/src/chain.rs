@@ -1,7 +1,7 @@
 //! The other files in which a disk image keeps data. A snapshot captures backing files, and refuses every other layout.
 
 use crate::files::{Location, Locator, machine_images};
-use crate::qemu::{self, qcow2};
+use crate::images::{Format, qcow2, signature};
 use crate::vm_copy::Renames;
 use csv_types::groups::DOMAIN;
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ fn head(image: &Path) -> Result<Vec<u8>, String> {
 pub fn backing_of(image: &Path) -> Result<Option<Backing>, String> {
     let head = head(image)?;
     let base = if head.starts_with(&qcow2::MAGIC) { qcow2::base(&head)? } else { None };
-    Ok(base.map(|base| Backing { name: base.name.into(), is_qcow2: base.format == qemu::Format::Qcow2 }))
+    Ok(base.map(|base| Backing { name: base.name.into(), is_qcow2: base.format == Format::Qcow2 }))
 }
 
 /// True if a built-in VM opens the image at this configured path as qcow2.
@@ -105,7 +105,7 @@ pub fn chains(
             known.format = "qcow2".to_owned();
         } else if lacks_format(kind, properties, configured) {
             // A cold start refuses such an image too, unless it is declared raw.
-            let found = std::fs::File::open(real).and_then(|mut file| qemu::foreign::recognize(&mut file));
+            let found = std::fs::File::open(real).and_then(|mut file| signature::recognize(&mut file));
             known.format = found
                 .map_err(|error| format!("{configured} cannot be read: {error}"))?
                 .map_or("", |(_, driver)| driver)

@@ -1,31 +1,10 @@
 //! Whether a VM can run on this node. Each node reports the answers, and the cluster goes by them alone.
 
+pub use crate::need::Need;
 use crate::{bridge, libvirt, qemu};
 use csv_resource_api::settings::Properties;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-
-/// Something that a node must have.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Need {
-    /// libvirt also takes the bridges of Open vSwitch.
-    Bridge {
-        name: String,
-        has_vlan: bool,
-        may_be_any_device: bool,
-    },
-    Kvm {
-        as_root: bool,
-    },
-    /// The guest is emulated only in a cluster without KVM.
-    KvmIfAnyNodeHasIt {
-        as_root: bool,
-    },
-    /// The property `cpu`.
-    Cpu(String),
-    Machine(String),
-    File(PathBuf),
-}
 
 /// The needs of a built-in VM.
 #[must_use]

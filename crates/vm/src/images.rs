@@ -1,12 +1,31 @@
 //! Reads the size of a disk image, creates one like it, and grows it. Everything here blocks while the volume does.
 
-use super::qemu::{QCOW2_MAGIC, backing_file, recognize_foreign};
+pub(crate) mod qcow2;
+pub(crate) mod signature;
+
+use qcow2::backing_file;
 use rustix::fs::FallocateFlags;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
+
+/// Format of an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Format {
+    Raw,
+    Qcow2,
+}
+
+impl Format {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Format::Raw => "raw",
+            Format::Qcow2 => "qcow2",
+        }
+    }
+}
 
 /// The facts of an image that decide how it is copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +45,7 @@ impl Shape {
     /// It cannot be read, or is not of that format.
     pub fn read(file: &File, is_qcow2: bool) -> io::Result<Shape> {
         let (metadata, mut header) = (file.metadata()?, [0; 64]);
-        if is_qcow2 && (file.read_at(&mut header, 0)? < header.len() || !header.starts_with(&QCOW2_MAGIC)) {
+        if is_qcow2 && (file.read_at(&mut header, 0)? < header.len() || !header.starts_with(&qcow2::MAGIC)) {
             return Err(io::Error::other("it is not a qcow2 image"));
         }
         // The offsets are those of QEMU's docs/interop/qcow2.
@@ -105,7 +124,7 @@ pub fn check_raw(path: &Path) -> io::Result<()> {
             "it has a qcow2 header; give it the extension .qcow2, or use `csvctl vm resize-disk`",
         ));
     }
-    is_qcow2(recognize_foreign(&mut file)?.map(|(name, _)| name)).map(drop)
+    is_qcow2(signature::recognize(&mut file)?.map(|(name, _)| name)).map(drop)
 }
 
 /// The space that the backing files of a qcow2 image take.
@@ -163,7 +182,8 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(4096).unwrap();
         check_raw(file.path()).unwrap();
-        for (at, signature, name) in [(4096 - 512, &b"conectix"[..], "VHD"), (0, &QCOW2_MAGIC[..], "qcow2")] {
+        for (at, signature, name) in [(4096 - 512, &b"conectix"[..], "VHD"), (0, &qcow2::MAGIC[..], "qcow2")]
+        {
             file.as_file().write_all_at(signature, at).unwrap();
             assert!(check_raw(file.path()).unwrap_err().to_string().contains(name));
         }

@@ -1,7 +1,8 @@
 //! What a VM refers to besides the files that its copies hold: bridges, VLANs and read-only disks. Another site has them under other names.
 
+use crate::libvirt::xml::escaped;
 use crate::qemu;
-use crate::vm_copy::{edited, escaped};
+use crate::vm_copy::edited;
 use roxmltree::{Attribute, Document, Node};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

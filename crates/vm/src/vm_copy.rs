@@ -2,6 +2,7 @@
 
 use super::files::{Location, Locator};
 use super::libvirt::Definition;
+use super::libvirt::xml::{TPM_STATE, escaped, nvram_of, tpm_state_of};
 use super::qemu;
 use csv_types::groups::{DOMAIN, TEMPLATE};
 use roxmltree::{Document, Node};
@@ -123,18 +124,6 @@ pub fn saved_files(name: &str, kind: &str, properties: &Properties) -> Vec<PathB
     let (_, states) = qemu::kept_files(name, properties).filter(|_| kind != DOMAIN).unwrap_or_default();
     // The earlier paths may belong to another VM by now.
     states.into_iter().take(1).flat_map(|state| [qemu::metadata_path(&state), state]).collect()
-}
-
-pub(crate) fn nvram_of<'a>(node: Node<'a, '_>) -> Option<&'a str> {
-    let source = node.children().find_map(|child| child.attribute("file"));
-    source.or(node.text()).map(str::trim).filter(|path| node.has_tag_name("nvram") && path.starts_with('/'))
-}
-
-/// The element in a definition's `<metadata>` that names the state file of its TPM.
-pub(crate) const TPM_STATE: &str = "tpm-state";
-
-pub(crate) fn tpm_state_of<'a>(node: Node<'a, '_>) -> Option<&'a str> {
-    node.attribute("file").filter(|_| node.has_tag_name(TPM_STATE))
 }
 
 /// The path for the clone of a file: in the same directory, named after the new VM.
@@ -280,11 +269,6 @@ pub(crate) fn edited(text: &str, mut edits: Vec<(Range<usize>, String)>) -> Stri
         text.replace_range(range, &escaped(&value));
     }
     text
-}
-
-/// A text as the content of an XML element or attribute.
-pub(crate) fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;").replace('"', "&quot;")
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@
 //! A move is revoked by deleting its ticket. The volume executes either that or the rename, so a late commit cannot succeed.
 
 use crate::attributes::{self, Attributes};
-use crate::qemu::stable_hash;
+use crate::stable;
 use csv_resource_api::if_exists;
 use csv_types::snapshot::TEMPLATE_ATTRIBUTE;
 use csv_types::task::MOVE_PREFIX as PREFIX;
@@ -68,7 +68,7 @@ fn remove(path: &Path) -> io::Result<()> {
 /// The directory of the tickets for a file. A start must find it without knowing any move.
 fn tickets(source: &Path) -> PathBuf {
     let name = source.file_name().unwrap_or_default().to_string_lossy();
-    source.with_file_name(format!("{PREFIX}{:016x}", stable_hash(&[&name])))
+    source.with_file_name(format!("{PREFIX}{:016x}", stable::hash(&[&name])))
 }
 
 impl Plan {

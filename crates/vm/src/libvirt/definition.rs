@@ -3,7 +3,7 @@
 
 use super::tpm::xml::Tpm;
 use super::vlan::{self, Link};
-use crate::fit::Need;
+use crate::need::Need;
 use roxmltree::{Document, Node};
 use std::fs;
 use std::io;

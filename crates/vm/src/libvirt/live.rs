@@ -8,7 +8,7 @@
 //! file exists for as long as a block job can pivot, and a snapshot leaves an overlay that is newer than its base and the definition.
 
 use super::definition::{self, child};
-use crate::qemu::backing_file;
+use crate::images::qcow2::backing_file;
 use csv_types::mount_point::may_be_same;
 use roxmltree::{Document, Node};
 use serde::{Deserialize, Serialize};

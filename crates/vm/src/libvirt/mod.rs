@@ -59,7 +59,7 @@ mod tests;
 mod tpm;
 mod virsh;
 mod vlan;
-mod xml;
+pub(crate) mod xml;
 
 use csv_resource_api::api::{Context, Failure, Form, Resource, ResourceType, Spec, TypeInfo};
 use csv_resource_api::settings::{Properties, flag, number, optional, path, required, text, words};

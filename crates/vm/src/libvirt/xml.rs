@@ -3,12 +3,28 @@
 use super::definition::child;
 use crate::devices::{Change, Devices, NIC_MODELS, changed as limit_after, is_named_qcow2};
 use crate::disk_move::{NVRAM, TPM};
-use crate::vm_copy::{escaped, nvram_of, tpm_state_of};
 use csv_api_client::model::{DiskKind, VmDisk, VmNic};
 use csv_api_client::text::word;
 use roxmltree::{Document, Node};
 use std::ops::Range;
 use std::path::Path;
+
+pub(crate) fn nvram_of<'a>(node: Node<'a, '_>) -> Option<&'a str> {
+    let source = node.children().find_map(|child| child.attribute("file"));
+    source.or(node.text()).map(str::trim).filter(|path| node.has_tag_name("nvram") && path.starts_with('/'))
+}
+
+/// The element in a definition's `<metadata>` that names the state file of its TPM.
+pub(crate) const TPM_STATE: &str = "tpm-state";
+
+pub(crate) fn tpm_state_of<'a>(node: Node<'a, '_>) -> Option<&'a str> {
+    node.attribute("file").filter(|_| node.has_tag_name(TPM_STATE))
+}
+
+/// A text as the content of an XML element or attribute.
+pub(crate) fn escaped(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;").replace('"', "&quot;")
+}
 
 /// Replacements that do not overlap.
 #[derive(Debug, Default)]

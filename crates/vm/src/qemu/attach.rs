@@ -3,7 +3,8 @@
 //! Such a disk keeps its image locked until then, while QEMU hands its own locks over during a migration. So both ends of one have to do
 //! the same, and which disks are attached belongs to the machine's hardware.
 
-use super::disk::{Disk, Format, Layer};
+use super::disk::{Disk, Layer};
+use crate::images::Format;
 use csv_lun::disk::{AttachError, Image, Sharing};
 use csv_resource_api::api::Failure;
 use std::collections::BTreeSet;

@@ -3,10 +3,11 @@
 
 use super::config::{Config, Firmware};
 use super::copy::join_commas;
-use super::disk::{Bus, Disk, EMPTY, Format, split_commas};
+use super::disk::{Bus, Disk, EMPTY, split_commas};
 use super::nic::Link;
 use crate::devices::{Change, Devices, NIC_MODELS};
 use crate::disk_move::NVRAM;
+use crate::images::Format;
 use csv_api_client::model::{DiskBus, DiskKind, VmDisk, VmNic};
 use csv_api_client::text::word;
 use csv_resource_api::settings::Properties;

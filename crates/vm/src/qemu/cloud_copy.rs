@@ -5,7 +5,7 @@
 
 use super::cloud_init::{ADDRESS, COPY, DNS, GATEWAY, HOSTNAME, NETWORK_CONFIG, PREFIX, host_name_of};
 use super::config::Config;
-use super::stable;
+use crate::stable;
 use csv_resource_api::settings::Properties;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};

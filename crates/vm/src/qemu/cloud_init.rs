@@ -19,7 +19,7 @@ mod user_data;
 mod yaml;
 
 use super::cloud_copy::Mark;
-use super::stable;
+use crate::stable;
 use csv_resource_api::api::{Form, Property, address_with_prefix};
 use csv_resource_api::settings::{Properties, flag, list, optional, text};
 use csv_types::input;

@@ -9,11 +9,12 @@
 
 use super::addresses::{Addresses, Kind, SATA_PORTS};
 use super::config::{Config, Serial};
-use super::disk::{Bus, Disk, Format, Layer};
+use super::disk::{Bus, Disk, Layer};
 use super::heartbeat::CHARDEV;
 use super::nic::{Link, NO_HOST_TUNNEL};
 use super::preflight::Opened;
-use super::stable;
+use crate::images::Format;
+use crate::stable;
 use csv_resource_api::api::{Failure, NodeInfo};
 use csv_resource_api::settings::Properties;
 use rustix::fs::{Mode, OFlags};

@@ -2,10 +2,11 @@
 
 use super::cloud_init;
 use super::config::{Config, Firmware, Serial};
-use super::disk::{Disk, Format, split_commas};
+use super::disk::{Disk, split_commas};
 use super::edit::EARLIER_PATHS;
 use super::nic::Link;
 use super::screen::PRIVATE_SOCKET;
+use crate::images::Format;
 use csv_resource_api::settings::Properties;
 use std::path::{Path, PathBuf};
 

@@ -3,9 +3,9 @@
 //! The format is never guessed from the image's content: a guest can write whatever it wants into a raw image, a header of
 //! qcow2 that names any file of the node as well.
 
-use super::qcow2;
 use crate::devices::check_iso;
 use crate::devices::{LIMIT_MAX, is_named_qcow2};
+use crate::images::{Format, qcow2};
 use csv_resource_api::api::Failure;
 use csv_resource_api::mounts::Volumes;
 use csv_sys::proc::{Descriptor, Process};
@@ -18,22 +18,6 @@ use std::path::{Path, PathBuf};
 
 /// Most images that one is based on, one upon the other. Each costs QEMU memory and a look at every read.
 const BASES_MAX: usize = 64;
-
-/// Format of an image.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Format {
-    Raw,
-    Qcow2,
-}
-
-impl Format {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Format::Raw => "raw",
-            Format::Qcow2 => "qcow2",
-        }
-    }
-}
 
 /// What the guest sees it on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -130,5 +130,5 @@ impl Running {
 
 /// QEMU takes 31 characters.
 pub(crate) fn node_name(id: &str) -> String {
-    format!("{ADDED}{:016x}", super::stable::hash(&[id]))
+    format!("{ADDED}{:016x}", crate::stable::hash(&[id]))
 }

@@ -4,12 +4,13 @@
 use super::addresses::{ADDRESSES, Addresses, Kind};
 use super::attach::{Choice, attach};
 use super::config::Config;
-use super::disk::{Bus, Disk, Format};
+use super::disk::{Bus, Disk};
 use super::machine::Machine;
 use super::running::{Running, SLOW};
 use super::{change, command, foreign, inodes, nic, pending, preserved_by_edit};
 use crate::devices::{self, Change, Growth};
 use crate::disk_move::refuse_during;
+use crate::images::Format;
 use crate::images::{self, Opener};
 use csv_resource_api::api::{EventLevel, Failure};
 use csv_resource_api::mounts::Volumes;

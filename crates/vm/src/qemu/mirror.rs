@@ -2,13 +2,14 @@
 
 use super::change;
 use super::config::Config;
-use super::disk::{Disk, Format};
+use super::disk::Disk;
 use super::drives::node_name;
 use super::machine::Machine;
 use super::running::SLOW;
 use crate::disk_move::{
     CopyMode, Job, Mirror, NVRAM, Plan, Progress, VOLUME_LIMIT, VolumeWork, settle_before_start,
 };
+use crate::images::Format;
 use crate::images::Shape;
 use csv_resource_api::api::Failure;
 use csv_resource_api::settings::Properties;

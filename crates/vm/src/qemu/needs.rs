@@ -2,7 +2,7 @@
 
 use super::config::{Accelerator, Config, QEMU};
 use super::nic::{Link, Nic};
-use crate::fit::Need;
+use crate::need::Need;
 use csv_resource_api::settings::Properties;
 
 pub(crate) fn needs(properties: &Properties) -> Vec<Need> {

@@ -6,9 +6,9 @@
 
 use super::disk::split_commas;
 use super::process::{User, installed_name};
-use super::stable;
 use crate::bridge;
 use crate::devices::{NIC_MODELS, VLAN_MAX};
+use crate::stable;
 use csv_resource_api::api::{Context, Failure};
 use csv_resource_api::run::Program;
 use nix::libc;

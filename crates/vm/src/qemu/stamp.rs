@@ -5,7 +5,7 @@
 //! meaningful modification time, so only the size and the hash protect it.
 
 use super::disk::{Disk, Layer};
-use super::stable;
+use crate::stable;
 use csv_resource_api::api::Failure;
 use rustix::fs::{Advice, AtFlags, StatxFlags};
 use serde::{Deserialize, Serialize};

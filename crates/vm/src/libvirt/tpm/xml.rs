@@ -1,7 +1,6 @@
 //! The TPM in a definition. An element in `<metadata>` names the state file, from the moment that the file exists.
 
-use crate::libvirt::xml::{Edits, parse};
-use crate::vm_copy::{TPM_STATE, escaped, tpm_state_of};
+use crate::libvirt::xml::{Edits, TPM_STATE, escaped, parse, tpm_state_of};
 use roxmltree::Node;
 use std::path::{Path, PathBuf};
 

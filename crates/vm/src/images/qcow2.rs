@@ -1,9 +1,9 @@
 //! The header of a qcow2 image, as far as it names other files (QEMU, docs/interop/qcow2.txt).
 //!
 //! QEMU would open these by their names, as its user cannot. What the header says is only as good as who made the image,
-//! so [`super::disk`] decides what may be opened.
+//! so `qemu::disk` decides what may be opened.
 
-use super::disk::Format;
+use super::Format;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
