@@ -106,6 +106,7 @@ fn supervise_helper<T: DeserializeOwned>(
     command.env(HOST_VARIABLE, csv_types::groups::TASK_HOST);
     let mut helper = programs::start(&mut command, &job)?.trusted();
     let group = helper.pid();
+    tracing::debug!(pid = ?group, volume, "started a file helper");
     let mut watch = StallWatch::new(Instant::now());
     let record =
         |is_stalled| node.running().map_or(Ok(()), |task| task.amend(|stage| stage.is_stalled = is_stalled));

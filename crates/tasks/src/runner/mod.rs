@@ -235,15 +235,17 @@ fn insert(task: &Running, by: &Requester, record: &Operation) -> Result<()> {
 
 /// If there is no thread, the operation is adopted later.
 pub(crate) fn in_thread(task: Running, drive: impl FnOnce(&Running) + Send + 'static) -> Result<()> {
+    let span = tracing::info_span!("task", id = %task.id());
     std::thread::Builder::new()
         .name("api-task".into())
-        .spawn(move || drive(&task))
+        .spawn(move || span.in_scope(|| drive(&task)))
         .map(drop)
         .map_err(Problem::internal)
 }
 
 /// Changes the record. An error means that the database has refused the change.
 fn commit(task: &Running, record: &Operation, change: &OperationChange, commands: &[Command]) -> Result<()> {
+    tracing::debug!(kind = record.kind, step = record.stage.step, "recording the outcome of a step");
     loop {
         let Err(problem) = task.submit(change.clone(), commands.to_vec()) else { return Ok(()) };
         if task.reload().is_none_or(|now| now.turn != record.turn) {
@@ -273,7 +275,7 @@ pub(crate) fn finish(task: &Running, outcome: Result<()>) {
         task.show_outcome(outcome.clone().map_err(|problem| task.effects.settle(problem)));
     }
     if let Some(Err(problem)) = task.reload().map(|record| end(task, &record, outcome, &[])) {
-        tracing::warn!(%problem, id = task.id(), "the end of a task was not recorded");
+        tracing::warn!(%problem, "the end of a task was not recorded");
     }
 }
 
