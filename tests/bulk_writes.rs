@@ -41,10 +41,6 @@ fn new_space_is_written_once(lab: &Lab) -> Result<()> {
 }
 
 fn an_unaligned_buffer_needs_no_reads(lab: &Lab) -> Result<()> {
-    if !std::path::Path::new("/proc/sys/fs/fuse/max_pages_limit").exists() {
-        println!("SKIPPED: this kernel splits a 1 MiB write from an unaligned buffer");
-        return Ok(());
-    }
     let before = lab.state("n1")?.io;
     let write = "import mmap, os; os.pwrite(os.open('created', os.O_WRONLY), memoryview(mmap.mmap(-1, 2 << 20))[16:][:1 << 20], 0)";
     sh(lab, "n1", &format!("python3 -c \"{write}\""))?;
@@ -107,7 +103,13 @@ fn first_writes_and_copies_do_no_needless_work() -> Result<()> {
     let lab = Lab::up_with("bulk", &["--size", "2G"])?;
     lab.wait_mode("n1", "direct")?;
     new_space_is_written_once(&lab)?;
-    an_unaligned_buffer_needs_no_reads(&lab)?;
     scattered_copies_need_few_calls(&lab)?;
+    if !std::path::Path::new("/proc/sys/fs/fuse/max_pages_limit").exists() {
+        lab.finish()?;
+        csv_test_support::because(
+            "the last case needs a kernel that does not split a 1 MiB write from an unaligned buffer",
+        );
+    }
+    an_unaligned_buffer_needs_no_reads(&lab)?;
     lab.finish()
 }
