@@ -1,4 +1,4 @@
-// tests/console.rs makes the lab and runs this. Deadlines are long, since other labs share the processors.
+// tests/services/console.rs makes the lab and runs this. Deadlines are long, since other labs share the processors.
 import { defineConfig } from "@playwright/test";
 
 export default defineConfig({

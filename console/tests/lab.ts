@@ -1,4 +1,4 @@
-// The lab that tests/console.rs has made: n2 coordinates Volume1, n3 has no path to it, web1 runs on n1.
+// The lab that tests/services/console.rs has made: n2 coordinates Volume1, n3 has no path to it, web1 runs on n1.
 import { execFile } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { promisify } from "node:util";

@@ -163,7 +163,7 @@ test("an operator pauses, resets and restarts it, and learns why it has no scree
   await expectBooted(page, "system");
 });
 
-// This lab has no libvirt; tests/libvirt.rs covers the operations themselves.
+// This lab has no libvirt; tests/machines/libvirt.rs covers the operations themselves.
 test("import and export send their requests", async ({ page }) => {
   const vm = await api<object>("GET", "/v1/vms/app1");
   await page.route("**/v1/vms/app1", (route) => route.fulfill({ json: { ...vm, kind: "LibvirtDomain" } }));

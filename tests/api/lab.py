@@ -1,4 +1,4 @@
-"""The lab that tests/api.rs has brought up, and a client of its API."""
+"""The lab that tests/services/api.rs has brought up, and a client of its API."""
 
 import json
 import os

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2010,SC2012,SC2015,SC2016,SC2046,SC2086  # The tests choose all names, and none has a space.
-# The scenarios of tests/copies.rs. They use the functions of scenarios.sh.
+# The scenarios of tests/protection/copies.rs. They use the functions of scenarios.sh.
 
 fails() { ! "$@"; }
 tree() { (cd "$1" && find . -printf '%p %m %y\n' | sort && find . -type f -exec md5sum {} + | sort); }

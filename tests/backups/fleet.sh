@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2010,SC2046,SC2086  # The tests choose all names, and none has a space.
-# The scenarios of tests/fleet.rs. They use the functions of scenarios.sh.
+# The scenarios of tests/protection/fleet.rs. They use the functions of scenarios.sh.
 
 # The guest of tests/src/slow_guest.s, with 4 MiB of data.
 add_guest() {

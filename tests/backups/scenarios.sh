@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2010,SC2012,SC2015,SC2046,SC2059,SC2086  # The tests choose all names, and none has a space.
-# The scenarios of tests/backups.rs. LAB is the lab's directory.
+# The scenarios of tests/protection/backups.rs. LAB is the lab's directory.
 
 V=/ClusterStorage/Volume1 W=/ClusterStorage/Volume2 B=$LAB/backups
 equal() { [ "$1" = "$2" ] || { echo "found '$1' instead of '$2'" >&2; false; }; }

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2010,SC2046,SC2086  # The tests choose all names, and none has a space.
-# The scenarios of tests/sites.rs. They use the functions of scenarios.sh and fleet.sh.
+# The scenarios of tests/protection/sites.rs. They use the functions of scenarios.sh and fleet.sh.
 
 R=/ClusterStorage/Replica
 # `set -e` ignores a command that follows `!`.

@@ -1,6 +1,6 @@
 # shellcheck shell=sh
 # shellcheck disable=SC2010,SC2012,SC2015,SC2046,SC2059,SC2086  # The tests choose all names, and none has a space.
-# Where operations, VM identity and the users of files meet, for tests/operations.rs. It runs after scenarios.sh.
+# Where operations, VM identity and the users of files meet, for tests/protection/operations.rs. It runs after scenarios.sh.
 
 refused() { text=$1; shift; ! said=$(csvctl "$@" 2>&1) && echo "$said" | grep -qF -- "$text" || { echo "$* said: $said" >&2; false; }; }
 status() { curl -s -o /dev/null -w '%{http_code}' --unix-socket /run/csv/api.http "$@"; }

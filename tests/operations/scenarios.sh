@@ -1,6 +1,6 @@
 # shellcheck shell=sh
 # shellcheck disable=SC2010,SC2012,SC2015,SC2046,SC2059,SC2086  # The tests choose all names, and none has a space.
-# One scenario for each kind of operation, for tests/operations.rs. KIND_prepare makes it possible from any state that another
+# One scenario for each kind of operation, for tests/protection/operations.rs. KIND_prepare makes it possible from any state that another
 # scenario leaves, KIND_run requests it, and KIND_done and KIND_undone check its two outcomes. LAB is the lab's directory.
 
 V=/ClusterStorage/Volume1 W=/ClusterStorage/Volume2

@@ -1,4 +1,4 @@
-//! Against a real HAProxy on loopback. `tests/balancer.rs` covers membership and failover.
+//! Against a real HAProxy on loopback. `tests/services/balancer.rs` covers membership and failover.
 
 use super::*;
 use crate::api::Dependency;

@@ -1,6 +1,6 @@
 //! Restores, retention and tasks never destroy what the user did not name. The shell functions are in `backups/copies.sh`.
 
-use crate::backups::{sh, up};
+use super::backups::{sh, up};
 use anyhow::{Context as _, Result};
 use csv_tests::lab::Lab;
 use csv_tests::lab_setup::Setup;

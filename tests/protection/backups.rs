@@ -11,9 +11,9 @@ use csv_tests::{slow_guest, wait};
 
 const BACKUPS: usize = 30;
 const SCENARIOS: [&str; 3] = [
-    include_str!("backups/scenarios.sh"),
-    include_str!("backups/sites.sh"),
-    include_str!("backups/fleet.sh"),
+    include_str!("../backups/scenarios.sh"),
+    include_str!("../backups/sites.sh"),
+    include_str!("../backups/fleet.sh"),
 ];
 
 pub(crate) fn up(setup: Setup) -> Result<Lab> {

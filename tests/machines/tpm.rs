@@ -27,7 +27,7 @@ fn define(lab: &Lab) -> Result<()> {
          <controller type='usb' model='none'/><memballoon model='none'/></devices></domain>"
     );
     fs::write(lab.dir().join("win.xml"), xml)?;
-    fs::write(lab.dir().join("guest.s"), include_str!("tpm/guest.s"))?;
+    fs::write(lab.dir().join("guest.s"), include_str!("../tpm/guest.s"))?;
     let script = format!(
         "set -e; cd {dir}; as --32 -o guest.o guest.s; ld -m elf_i386 -Ttext 0x7c00 -o guest.elf guest.o
          objcopy -O binary -j .text guest.elf guest.bin; truncate -s 1M guest.bin

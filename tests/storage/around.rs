@@ -219,7 +219,7 @@ fn a_lun_that_comes_late_is_used_without_a_word(lab: &Lab) -> anyhow::Result<()>
 
 /// Commands of a section of the page about replacing things, block by block.
 fn typed(heading: &str) -> Vec<Vec<&'static str>> {
-    let blocks = section(include_str!("../docs/replacing.md"), heading).split("```").skip(1).step_by(2);
+    let blocks = section(include_str!("../../docs/replacing.md"), heading).split("```").skip(1).step_by(2);
     blocks.map(|block| block.lines().map(str::trim).filter(|line| !line.is_empty()).collect()).collect()
 }
 

@@ -423,7 +423,7 @@ fn a_refused_smb_password_fails_no_io() -> anyhow::Result<()> {
             && lab.sh("n3", &format!("stat -f {MOUNT}")).is_ok_and(|text| text.contains("fuse")))
         .then_some(()))
     })?;
-    crate::redirected::refuse_new_connections(&lab)?;
+    crate::filesystem::redirected::refuse_new_connections(&lab)?;
     let image = format!("{MOUNT}/image");
     lab.sh("n1", &format!("head -c 4M /dev/urandom > {image}; sync {image}"))?;
     let sum = |node: &str| lab.sh(node, &format!("b3sum < {image}"));

@@ -1,6 +1,6 @@
 //! The cases that inject no faults share one lab. Each uses its own files and leaves the lab's modes as it found them.
 
-use crate::{direct, locks, metadata, races, thin_images};
+use super::{direct, locks, metadata, races, thin_images};
 use csv_cluster::db::Settings;
 use csv_tests::groups::Groups;
 use csv_tests::lab::Lab;

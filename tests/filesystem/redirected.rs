@@ -15,7 +15,7 @@ const MARKED_BYTES: u64 = 4 << 20;
 /// Returns the bytes on the network of n3 during `work`, and whether the marker was among them.
 fn capture(lab: &Lab, work: impl FnOnce() -> Result<()>) -> Result<(u64, bool)> {
     let mut command = lab.command("n3");
-    command.args(["python3", "-c", include_str!("capture.py"), MARKER]);
+    command.args(["python3", "-c", include_str!("../capture.py"), MARKER]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     let mut lines = BufReader::new(child.stdout.take().context("no pipe")?).lines();
     let worked = lines.next().context("the capture did not start").and_then(|_| work());

@@ -2,7 +2,7 @@
 //! on, and so do the programs on the nodes that stay. `make test-upgrade` builds the earlier release and
 //! names its csvctl in `CSV_TEST_OLD_CSVCTL`.
 
-use crate::handover;
+use crate::filesystem::handover;
 use anyhow::{Context as _, ensure};
 use csv_cluster::db::FEATURE_LEVEL;
 use csv_tests::aged_image::AgedImage;
