@@ -3,72 +3,12 @@
 #
 #   scripts/run-tests.sh [lint] [rustdoc] [package] [unit] [quick] [long] [repeats]
 #
-# quick, long and repeats are the three parts of the lab tests, which spend much of their time waiting. So with long they run first,
+# quick, long and repeats select lab tests; long includes quick. These spend much of their time waiting. So with long they run first,
 # and the steps that only need CPU time (building the unit tests, lints, simulation) run beside them at the lowest priority.
 # shellcheck disable=SC2317,SC2329  # step() calls most functions by name.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit
 
-# The lab tests of the quick suite: each test whose name matches one of these.
-QUICK_TESTS=(
-    coherence::xfs
-    failover::appends_under_way_outlive_the_power_cut
-    failover::coordinator_crashes
-    handover::programs_outlive_a_csvfs_that_is_killed
-    locks::locks_between_nodes
-    pages::
-    path_failover::fio_verifies_through_failing_and_healing_paths
-    shared_lab::
-    vms::machines_of_a_crashed_node_run_again
-)
-# These repeat other tests on another file system, kernel, cluster shape or type of guest, or in long mixed runs,
-# or need more CPU time than CI can spare. All others are in the long suite.
-REPEATS=(
-    api::ansible_makes_a_cluster
-    coherence::ext4
-    coherence::in_short_trouble
-    'compat::the_surface_of_(de46177|69eb7c3d|3e6d0e9f)'
-    directories::a_subvolume_of_a_renamed_volume_survives_a_total_outage
-    endurance::
-    failover::a_burst_of_new_files_outlives_the_power_cut_on_ext4
-    failover::random_faults
-    faults::names_and_full_volumes
-    fsx::a_block_of_an_extent_tree
-    fsx::every_mode
-    handover::programs_outlive_a_csvfs_that_is_replaced
-    handover::with_an_older_kernel
-    kills::ext4
-    libvirt::
-    longevity::
-    membership::every_node_is_replaced_in_turn
-    operations::another_node_finishes_or_undoes_a_restore
-    posix::metadata_by_smb
-    repair::damage_to_ext4
-    snapshot_faults::each_quick_fault_once
-    snapshots::an_aged_image_is
-    storage_errors::an_ext4_that_shut_down
-    tpm::
-    vm_disks::disks_change_and_move
-    vms::machines_move_while_they_run
-    vms::machines_of_one_group
-    witness::each_of_the_three
-)
-# These have only a few rounds by default, and the repeats also run all.
-MORE_ROUNDS=(
-    coherence::xfs
-    freed_blocks::late_writes
-    fsx::every_mode
-    kills::xfs
-    membership::damaged_and_full_databases
-    posix::every_node_and_mode
-    scenarios_are_mastered
-    vms::machines_move_while_they_run
-    witness::exactly_one_side_goes_on
-)
-# These test the simulation itself: each repeats it with up to 1,000 seeds, until it finds a bug that was put back.
-readonly SEED_SEARCHES='(binary_id(csv-sim::bugs) & test(/_found$/))'
-# The lab suites migrate the same guest between nodes.
-readonly UNIT_REPEATS='(binary_id(csv-vm::vm) & test(a_guest_moves_while_it_counts))'
 # The exit status of scripts/check-host.sh if no lab can run.
 readonly NO_LAB=3
 # The exit status of a step that cannot run. See skip().
@@ -196,9 +136,9 @@ list_tests() {
         mv target/binaries.new target/binaries.json
 }
 
-# run_tests FILTERSET [OPTION...]
+# run_tests PROFILE [OPTION...]: the profiles are in .config/nextest.toml.
 run_tests() {
-    scripts/report-tests.py "$report" "${as_root[@]}" "${nextest[@]}" -E "$@" || return
+    scripts/report-tests.py "$report" "${as_root[@]}" "${nextest[@]}" --profile "$@" || return
     ! grep -q '^0 passed' "$report" || return "$SKIP"
 }
 
@@ -207,16 +147,17 @@ proxmox_plugin() {
     sed -nE 's/.*(# skip|skipped:) (.*)/parts were skipped: \2/ip' "$work/proxmox" | sort -u >"$report"
 }
 
-matching() (IFS='|' && echo "test(/$*/)")
-
 lab_tests() {
-    local quick repeats chosen sets='none()'
-    quick=$(matching "${QUICK_TESTS[@]}") repeats=$(matching "${REPEATS[@]}")
-    if wants quick; then sets+=" | $quick"; fi
-    if wants long; then sets+=" | not ($quick | $repeats)"; fi
-    if wants repeats; then sets+=" | $repeats"; fi
+    local chosen suite=(long)
+    if wants repeats && wants long; then
+        suite+=(--ignore-default-filter -E 'package(csv-tests) & kind(test)')
+    elif wants repeats; then
+        suite+=(--ignore-default-filter -E 'package(csv-tests) & kind(test) - default()')
+    elif ! wants long; then
+        suite=(quick)
+    fi
     read -ra chosen <<<"${TESTS:-}"
-    run_tests "package(csv-tests) & kind(test) & ($sets)" --test-threads $((6 * $(nproc))) -- "${chosen[@]}"
+    run_tests "${suite[@]}" --test-threads $((6 * $(nproc))) -- "${chosen[@]}"
 }
 
 check_host() {
@@ -259,7 +200,7 @@ has_lab_tests() { wants quick || wants long || wants repeats; }
 has_tests() { wants unit || has_lab_tests; }
 
 unit_tests() {
-    step "unit tests" run_tests "not (package(csv-sim) | package(csv-tests) & kind(test) | $UNIT_REPEATS)" --test-threads $(($(nproc) + 1))
+    step "unit tests" run_tests unit --test-threads $(($(nproc) + 1))
     step "Proxmox VE plugin" proxmox_plugin
     step "build scripts" python3 -B -m unittest discover --start-directory tests/scripts
 }
@@ -275,8 +216,8 @@ cpu_bound_steps() {
     if wants lint && wants long; then lint; fi
     if wants rustdoc; then step "rustdoc" check_rustdoc; fi
     if wants package; then step "package" with lintian scripts/package.sh check target/debug; fi
-    if wants unit; then step "simulation" run_tests "package(csv-sim) - $SEED_SEARCHES"; fi
-    if wants repeats && [[ -z ${TESTS:-} ]]; then step "simulation with known bugs" run_tests "$SEED_SEARCHES"; fi
+    if wants unit; then step "simulation" run_tests simulation; fi
+    if wants repeats && [[ -z ${TESTS:-} ]]; then step "simulation with known bugs" run_tests known-bugs; fi
 }
 
 if wants background; then
@@ -306,7 +247,7 @@ else
     if has_lab_tests; then step "lab tests" lab_tests; fi
 fi
 if wants repeats && [[ -z ${TESTS:-} ]]; then
-    CSV_TEST_FULL=1 step "more rounds" run_tests "$(matching "${MORE_ROUNDS[@]}") | $UNIT_REPEATS"
+    CSV_TEST_FULL=1 step "more rounds" run_tests more-rounds
 fi
 
 if [[ -n $background ]]; then
