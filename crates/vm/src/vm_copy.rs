@@ -2,7 +2,7 @@
 
 use super::files::{Location, Locator};
 use super::libvirt::Definition;
-use super::libvirt::xml::{TPM_STATE, escaped, nvram_of, tpm_state_of};
+use super::libvirt::xml::{TPM_STATE, escaped, nvram_of};
 use super::qemu;
 use csv_types::groups::{DOMAIN, TEMPLATE};
 use roxmltree::{Document, Node};
