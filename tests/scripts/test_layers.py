@@ -7,7 +7,7 @@ from pathlib import Path
 CRATES = Path(__file__).resolve().parents[2] / "crates"
 LAYERS = {
     "tasks": "node runner snapshots config watch volumes vms backups sites removed schedules",
-    "vm": "attributes bridge guest_stats hang lost_writes need pause stall stable template reply agent devices images disk_move "
+    "vm": "verb attributes bridge guest_stats hang lost_writes need pause stall stable template reply agent devices images disk_move "
     "qemu files libvirt fit vm_copy references chain",
     "csvd": "node consensus network san supervisor volumes witness groups membership admin",
 }

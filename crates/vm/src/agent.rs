@@ -23,12 +23,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant, SystemTime};
 
-/// The verb and its help. It replies with [`Freezing`]. A caller that names itself as `holder` repeats it while the reply is pending.
-pub const FREEZE: (&str, &str) =
-    ("freeze", "freeze the guest's file systems through its agent, for up to 60 s: {holder}");
-/// The verb and its help. It replies with [`Thawing`].
-pub const THAW: (&str, &str) = ("thaw", "thaw the guest's file systems: {holder}");
-
 /// For the agent to answer a freeze.
 pub(crate) const FREEZE_LIMIT: Duration = Duration::from_secs(3600);
 /// For it to answer a thaw, which is then repeated.
@@ -311,7 +305,7 @@ impl GuestAgent {
         self.outcomes.remove(at).map(|(_, outcome)| outcome)
     }
 
-    /// The verb [`FREEZE`].
+    /// The verb `freeze`.
     pub(crate) fn freeze(&mut self, channel: &impl Channel, arguments: &Value) -> Result<Value, Failure> {
         let holder = holder_of(arguments);
         if holder.is_empty() {
@@ -353,7 +347,7 @@ impl GuestAgent {
         Ok(json!(Freezing { frozen, is_pending: !frozen }))
     }
 
-    /// The verb [`THAW`]. A caller without a name ends any freeze.
+    /// The verb `thaw`. A caller without a name ends any freeze.
     pub(crate) fn thaw(&mut self, channel: &impl Channel, arguments: &Value) -> Result<Value, Failure> {
         let holder = holder_of(arguments);
         let is_own = |hold: &Hold| holder.is_empty() || hold.holder == holder;

@@ -10,11 +10,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
-/// The verb that takes a [`Change`]. It replies with [`crate::reply::DeviceChanged`].
-pub const CHANGE: (&str, &str) =
-    ("change-device", "apply a change of `csvctl vm` to the running guest: {change, ..}");
-/// The verb that takes a [`Growth`].
-pub const GROW: (&str, &str) = ("grow-disk", "grow a disk and notify the guest: {disk, size_bytes}");
 /// The largest VLAN ID.
 pub const VLAN_MAX: u16 = 4094;
 /// The largest limit of a disk. QEMU takes up to 10^15 operations or bytes per second.
@@ -64,7 +59,7 @@ pub enum Change {
     },
 }
 
-/// The arguments of [`GROW`].
+/// The arguments of the verb `grow-disk`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Growth {
     pub disk: String,
@@ -80,7 +75,7 @@ pub(crate) fn arguments<T: DeserializeOwned>(verb: &str, arguments: &Value) -> R
     T::deserialize(arguments).map_err(|error| Failure::Config(format!("arguments of \"{verb}\": {error}")))
 }
 
-/// The reply to [`CHANGE`].
+/// The reply to the verb `change-device`.
 pub(crate) fn reply(pending: Option<&str>) -> Value {
     json!(crate::reply::DeviceChanged { pending: pending.map(str::to_owned) })
 }

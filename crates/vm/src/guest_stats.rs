@@ -7,10 +7,6 @@ use serde_json::{Value, json};
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-/// The entry in a type's list of verbs.
-pub(crate) const VERB: (&str, &str) =
-    ("stats", "show CPU time, memory, disk and network I/O, and IP addresses: {brief}");
-
 /// With the argument `brief`, the verb omits IP addresses, which cost far more than the counters, and the sizes of disks. For those,
 /// QEMU accesses each image, and the whole guest would wait with it while a volume fails over.
 pub(crate) fn is_brief(arguments: &Value) -> bool {

@@ -2,6 +2,7 @@
 //!
 //! It shows as hung immediately, and fails after [`LIMIT`]. A verb that needs the guest continues a stopped process first.
 
+use crate::verb::Verb;
 use csv_resource_api::api::{Context, EventLevel, Failure};
 use csv_sys::proc::Identity;
 use rustix::process::Signal;
@@ -66,13 +67,13 @@ impl Hang {
     }
 
     /// Queries leave a stopped process as it is, and do not wait for it.
-    pub(crate) fn before_verb(&mut self, qemu: Option<Identity>, verb: &str) -> Result<(), Failure> {
-        match verb {
-            "status" | "paths" | "kill" | "shutdown" | "save" => Ok(()),
-            "stats" | "ping-agent" | "screendump" => qemu
-                .and_then(stopped)
-                .map_or(Ok(()), |why| Err(Failure::new(format!("the guest hangs: {why}")))),
-            _ => self.wake(qemu),
+    pub(crate) fn before_verb(&mut self, qemu: Option<Identity>, verb: Verb) -> Result<(), Failure> {
+        if matches!(verb, Verb::Status | Verb::Paths | Verb::Kill | Verb::Shutdown | Verb::Save) {
+            Ok(())
+        } else if matches!(verb, Verb::Stats | Verb::PingAgent | Verb::Screendump) {
+            qemu.and_then(stopped).map_or(Ok(()), |why| Err(Failure::new(format!("the guest hangs: {why}"))))
+        } else {
+            self.wake(qemu)
         }
     }
 }
@@ -101,7 +102,7 @@ mod tests {
         qemu.signal(Signal::STOP);
         waitpid(Some(Pid::from_child(&child)), WaitOptions::UNTRACED).unwrap();
         let mut after = |verb| (hang.before_verb(Some(qemu), verb).is_ok(), stopped(qemu).is_some());
-        let found = ["status", "stats", "resume", "stats"].map(&mut after);
+        let found = [Verb::Status, Verb::Stats, Verb::Resume, Verb::Stats].map(&mut after);
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(found, [(true, true), (false, true), (true, false), (true, false)]);

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | [`qemu`] | the type `VirtualMachine`, which runs QEMU itself |
 //! | [`libvirt`] | the type `LibvirtDomain` |
-//! | [`reply`] | what both types reply to their verbs |
+//! | [`verb`], [`reply`] | the verbs of both types, and their replies |
 //! | [`agent`] | the state of a guest's agent: freezes, the heartbeat and the clock |
 //! | [`fit`] | whether a VM can run on this node |
 //! | [`devices`], [`files`], [`images`] | a VM's devices, the files that it needs, and their formats |
@@ -34,9 +34,7 @@ pub mod reply;
 mod stable;
 mod stall;
 mod template;
+pub mod verb;
 pub mod vm_copy;
 
 const HURRIED: &str = "powering off the guest on request, before it has shut down";
-
-/// The verb of both VM types by which a group waits for a guest to boot, and its help.
-pub const PING_AGENT: (&str, &str) = ("ping-agent", "fail unless the guest agent responds: {}");

@@ -3,6 +3,7 @@
 //! QEMU's own pause stops the guest's clock, so that no timer in the guest expires. But it waits for the disks, and QEMU may not even
 //! read the command. So the process is also stopped by a signal, which always works.
 
+use crate::verb::Verb;
 use csv_resource_api::api::Failure;
 use rustix::process::{Signal, pidfd_send_signal};
 use std::os::fd::OwnedFd;
@@ -49,8 +50,8 @@ impl Pause {
     }
 
     /// A verb would take an incomplete pause for an administrator's, and a migration would keep it.
-    pub(crate) fn check_verb(&self, verb: &str) -> Result<(), Failure> {
-        if self.is_complete() || ["kill", "shutdown", "paths"].contains(&verb) {
+    pub(crate) fn check_verb(&self, verb: Verb) -> Result<(), Failure> {
+        if self.is_complete() || matches!(verb, Verb::Kill | Verb::Shutdown | Verb::Paths) {
             return Ok(());
         }
         Err(Failure::new("the guest is waiting for its volume after an outage; see `csvctl volume state`"))

@@ -3,6 +3,7 @@
 //! Each health check looks at a read of the guest's images. A guest whose disks have no timers keeps running.
 
 use crate::pause::Cpus;
+use crate::verb::Verb;
 use csv_resource_api::api::{Context, EventLevel, Failure};
 use rustix::fs::{Mode, OFlags};
 use std::path::PathBuf;
@@ -104,8 +105,8 @@ impl StallGuard {
     }
 
     /// Most verbs would wait for QEMU, and a migration would keep the pause.
-    pub(crate) fn check_verb(&self, verb: &str) -> Result<(), Failure> {
-        if !self.is_holding || ["status", "kill", "shutdown", "paths"].contains(&verb) {
+    pub(crate) fn check_verb(&self, verb: Verb) -> Result<(), Failure> {
+        if !self.is_holding || matches!(verb, Verb::Status | Verb::Kill | Verb::Shutdown | Verb::Paths) {
             return Ok(());
         }
         Err(Failure::new(format!("the guest is paused, because {REASON}; see `csvctl volume state`")))
@@ -151,7 +152,7 @@ mod tests {
             guard.check_by(&cpus, began + PROBE_EVERY, || || ());
             assert_eq!(cpus.get(), was_running);
             guard.check_by(&cpus, began + STALLED_AFTER, || || ());
-            assert_eq!((cpus.get(), guard.check_verb("migrate").is_err()), (false, was_running));
+            assert_eq!((cpus.get(), guard.check_verb(Verb::Migrate).is_err()), (false, was_running));
             drop(storage);
             let mut successor = StallGuard::open(&bed.context(), "vm");
             while successor.is_holding() {

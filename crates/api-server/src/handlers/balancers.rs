@@ -1,11 +1,11 @@
 //! The back ends of load balancers. The balancers themselves are created and changed as resources.
 
 use crate::call::Call;
-use crate::guest::STATUS;
 use crate::{Backend, Result};
 use csv_api_client::model::{Balancer, Problem};
 use csv_cluster::db::{ClusterDb, Resource, ResourceState};
 use csv_types::groups::BALANCER;
+use csv_vm::verb::Verb;
 
 pub(crate) fn list(call: &Call) -> Result<Vec<Balancer>> {
     Ok(all(&*call.node().db()?).map(|resource| shown(call.node(), resource)).collect())
@@ -25,7 +25,8 @@ fn all(db: &ClusterDb) -> impl Iterator<Item = &Resource> {
 
 fn shown(node: &dyn Backend, Resource { name, status, .. }: &Resource) -> Balancer {
     let backends = if status.state == ResourceState::Online {
-        node.control(name, STATUS).and_then(|reply| csv_tasks::decode(reply["backends"].clone()))
+        node.verb(name, Verb::Status)
+            .and_then(|reply: serde_json::Value| csv_tasks::decode(reply["backends"].clone()))
     } else {
         Err(Problem::conflict(format!("it is {}", status.state)))
     };

@@ -28,6 +28,7 @@ use csv_tasks::sites::give::{Destination, Sent};
 use csv_tasks::sites::state::FAILBACK_TO;
 use csv_tasks::sites::{map, passes, roster};
 use csv_tasks::snapshots::prefix;
+use csv_vm::verb::Verb;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,7 +73,7 @@ fn stop(call: &Call) -> Result<Change> {
     }
     // The memory of a saved guest would not be sent.
     if vm.kind == names::MACHINE && edits::is_active(&db, &vm) {
-        call.node().control(&vm.name, "shutdown")?;
+        call.node().control(&vm.name, Verb::Shutdown)?;
     }
     vms::stop(call, VmStop::default())
 }

@@ -1,7 +1,6 @@
 //! Renames a volume, and drops its old paths.
 
 use crate::call::Call;
-use crate::guest::STATUS;
 use crate::{Backend, Result};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, Problem, VolumeRename};
@@ -13,6 +12,7 @@ use csv_tasks::node::worker::in_helper;
 use csv_tasks::volumes;
 use csv_types::mount_point;
 use csv_vm::reply::GuestStatus;
+use csv_vm::verb::Verb;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -74,7 +74,7 @@ fn check_unused(node: &dyn Backend, db: &ClusterDb, volume: &Volume) -> Result<(
         all.push((resource.clone(), is_active));
         // An edited VM still runs with its earlier disks.
         if is_active && resource.is_machine() {
-            let status: GuestStatus = node.verb(&resource.name, STATUS)?;
+            let status: GuestStatus = node.verb(&resource.name, Verb::Status)?;
             let running = [status.properties.as_ref(), status.live_disks()].into_iter().flatten().cloned();
             all.extend(running.map(|properties| (Resource { properties, ..resource.clone() }, true)));
         }

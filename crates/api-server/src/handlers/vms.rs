@@ -9,7 +9,6 @@ use csv_api_client::model::{
     Change, GroupSpec, Problem, ProblemKind, ResourceSpec, Role, StopHow, Vm, VmRemoval, VmRename, VmSpec,
     VmStop,
 };
-use csv_api_client::text::word;
 use csv_cluster::db::{ClusterDb, Command, Resource, ResourceState};
 use csv_tasks::config::custody;
 use csv_tasks::config::edits;
@@ -19,6 +18,7 @@ use csv_tasks::sites::passes;
 use csv_tasks::vms::reboot::Reboot;
 use csv_tasks::vms::rename_vm::RenameVm;
 use csv_tasks::watch::placement;
+use csv_vm::verb::Verb;
 
 pub(super) fn named<'a>(db: &'a ClusterDb, call: &Call) -> Result<&'a Resource> {
     names::machine(db, call.name()).map_err(Problem::not_found)
@@ -48,7 +48,7 @@ pub(crate) fn get(call: &Call) -> Result<Vm> {
     let machine = named(&db, call)?;
     let waiting = placement::waiting(call.node(), &db, db.groups.get(&machine.group))?;
     let mut vm = views::vm(Some(call.node()), &db, machine, &waiting)?;
-    match (vm.state == "running").then(|| call.node().verb(&vm.name, guest::STATUS)) {
+    match (vm.state == "running").then(|| call.node().verb(&vm.name, Verb::Status)) {
         Some(Ok(status)) => {
             views::add_status(&mut vm, machine, &status, call.session.role);
             vm.guest = (call.session.role == Role::Administer).then(|| serde_json::json!(status));
@@ -157,7 +157,7 @@ fn run(call: &Call, keeps_history: bool) -> Result<Change> {
         let status = guest::may_stay_off(machine).then(|| node.guest_status(&machine.name)).flatten();
         let is_off = status.is_some_and(|status| Halt::of(machine, &status) == Some(Halt::ShutDown));
         if is_off {
-            node.control(&machine.name, "start")?;
+            node.control(&machine.name, Verb::Start)?;
         }
         return Ok(is_off.into());
     }
@@ -186,12 +186,16 @@ pub(crate) fn stop(call: &Call, VmStop { how }: VmStop) -> Result<Change> {
             next,
         ));
     }
-    if let Some(verb) = how.filter(|_| is_active).map(word) {
+    if let Some(how) = how.filter(|_| is_active) {
+        let verb = match how {
+            StopHow::Save => Verb::Save,
+            StopHow::Kill => Verb::Kill,
+        };
         let kept = |problem: Problem| Problem {
             detail: format!("cannot {verb} {}; it keeps running: {}", machine.name, problem.detail),
             ..problem
         };
-        call.node().control(&machine.name, &verb).map_err(kept)?;
+        call.node().control(&machine.name, verb).map_err(kept)?;
     }
     // The stop must reach the database to cancel a reboot.
     let is_claimed = call.node().check_unclaimed(&db, |claim| claim.vm() == Some(&machine.name)).is_err();

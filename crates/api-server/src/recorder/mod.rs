@@ -8,9 +8,9 @@ use crate::{Backend, names, views};
 use csv_api_client::model::{MarkKind, VmStats};
 use csv_cluster::db::{ClusterDb, Resource};
 use csv_node_tools::history::{AttachedDisks, Record};
-use csv_node_tools::request::Control;
 use csv_types::NodeId;
 use csv_types::admin::{Answer, Request, VolumeState};
+use csv_vm::verb::Verb;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -176,8 +176,7 @@ fn read(node: &dyn Backend, id: Uuid, subject: &Subject) -> Option<Reading> {
         }
         Subject::Vm(vm) => {
             let arguments = serde_json::json!({ "brief": true });
-            let reply = node.ask(Control { resource: vm.name.clone(), verb: "stats".into(), arguments });
-            let stats = reply.ok().and_then(|reply| serde_json::from_value(reply).ok());
+            let stats = node.call(&vm.name, Verb::Stats, arguments).ok();
             // A guest that is paused for its storage reports only its status.
             if stats.is_none() && matches!(Halt::of(vm, &node.guest_status(&vm.name)?), Some(Halt::Paused(_)))
             {

@@ -3,7 +3,7 @@
 use super::Groups;
 use crate::node::{Callback, LocalNode, Proposer};
 use csv_cluster::groups::start_order::awaited_agents;
-use csv_vm::PING_AGENT;
+use csv_vm::verb::Verb;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,10 @@ pub(super) async fn watch(
             let groups = groups.clone();
             pings.spawn(async move {
                 for vm in vms {
-                    groups.control(&vm, PING_AGENT.0, serde_json::Value::Null, PING_LIMIT).await.ok()?;
+                    groups
+                        .control(&vm, Verb::PingAgent.name(), serde_json::Value::Null, PING_LIMIT)
+                        .await
+                        .ok()?;
                 }
                 Some((group, generation))
             });

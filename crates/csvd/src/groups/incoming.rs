@@ -9,6 +9,7 @@ use csv_cluster::db::{ClusterDb, GroupState, MoveKind, Resource, ResourceState};
 use csv_cluster::groups::local::{Input, Outcome};
 use csv_resource_host::protocol::{self, Entry};
 use csv_types::NodeId;
+use csv_vm::verb::Verb;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -151,7 +152,7 @@ impl Driver {
         if !config.is_some_and(|config| config.resources.get(resource).is_some_and(was_online)) {
             return false;
         }
-        let (verb, arguments) = ("arrived".to_owned(), json!({ "wait_ms": ARRIVE_MS }));
+        let (verb, arguments) = (Verb::Arrived.name().to_owned(), json!({ "wait_ms": ARRIVE_MS }));
         let caller = Caller::Arrival(local.clone(), Step::Arrive { found: Some(found.to_owned()) });
         self.hosts.call(resource, Entry::Control { verb, arguments }, caller);
         true
@@ -189,7 +190,7 @@ impl Driver {
         let input = match (step, outcome) {
             (Step::Open { paused }, protocol::Outcome::Done(_)) => {
                 let arguments = json!({ "wait_ms": ARRIVE_MS, "paused": paused });
-                let verb = "arrived".to_owned();
+                let verb = Verb::Arrived.name().to_owned();
                 let caller = Caller::Arrival(local, Step::Arrive { found: None });
                 return self.hosts.call(resource, Entry::Control { verb, arguments }, caller);
             }

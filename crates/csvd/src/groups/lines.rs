@@ -5,6 +5,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 use csv_api_client::model::LineKind;
 use csv_node_tools::groups::LineStep;
+use csv_vm::verb::Verb;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use std::collections::BTreeMap;
@@ -133,7 +134,7 @@ impl Lines {
                 let serial_of = (kind == LineKind::Serial).then(|| machine.clone());
                 self.await_free(serial_of.as_ref()).await?;
                 let paths = groups
-                    .control(&machine, "paths", serde_json::json!({}), STEP_LIMIT)
+                    .control(&machine, Verb::Paths.name(), serde_json::json!({}), STEP_LIMIT)
                     .await
                     .map_err(|why| anyhow!("{machine}: {why}"))?;
                 let (key, lack) = match kind {

@@ -20,6 +20,7 @@ use crate::node::{Failed, LocalNode};
 use csv_cluster::db::{Command, Node};
 use csv_node_tools::groups::MoveProgress;
 use csv_types::NodeId;
+use csv_vm::verb::Verb;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::convert::Infallible;
@@ -92,7 +93,7 @@ impl Migration {
             let machines = sent.lock().clone();
             for machine in machines {
                 // A guest that was taken back meanwhile refuses it.
-                let _held = self.groups.control(&machine, "hold", json!({}), HOLD_EVERY).await;
+                let _held = self.groups.control(&machine, Verb::Hold.name(), json!({}), HOLD_EVERY).await;
             }
         }
     }
@@ -129,7 +130,7 @@ impl Migration {
             if self.ask_target(arrived, QUICK).await == Ok(Value::Bool(true)) {
                 return Ok(());
             }
-            self.groups.control(machine, "take-back", json!({}), BACK_LIMIT).await?;
+            self.groups.control(machine, Verb::TakeBack.name(), json!({}), BACK_LIMIT).await?;
         }
         let prepare = GroupRequest::Prepare {
             name: self.order.group.clone(),
@@ -144,7 +145,7 @@ impl Migration {
             .map_err(|why| format!("{} cannot accept it: {why}", self.target_name()))?;
         let arguments =
             json!({ "uri": there["uri"], "key": there["key"], "tls_hostname": self.target_name() });
-        let account = self.groups.control(machine, "migrate", arguments, SEND_LIMIT).await?;
+        let account = self.groups.control(machine, Verb::Migrate.name(), arguments, SEND_LIMIT).await?;
         tracing::info!(machine, %account, "sent");
         Ok(())
     }
@@ -226,7 +227,7 @@ impl Migration {
         for machine in &self.order.machines {
             let status = self.service.guest_status(machine).await;
             if status.is_ok_and(|status| status.has_left()) {
-                let back = self.groups.control(machine, "take-back", json!({}), BACK_LIMIT).await;
+                let back = self.groups.control(machine, Verb::TakeBack.name(), json!({}), BACK_LIMIT).await;
                 if let Err(why) = back {
                     let text = format!("{machine} cannot resume on this node: {why}");
                     self.node.event(machine, "resource-warning", text);

@@ -4,6 +4,7 @@ use super::driver::Driver;
 use super::{Caller, Reply};
 use csv_cluster::db::EventKind;
 use csv_resource_host::protocol::{Entry, Outcome, PAUSE_VERB};
+use csv_vm::verb::Verb;
 use serde_json::json;
 use std::collections::BTreeSet;
 
@@ -63,7 +64,7 @@ impl Driver {
 
     /// A verb for a held guest, which needs no quorum.
     pub(super) fn ask_paused(&mut self, resource: &str, entry: Entry, reply: Reply) {
-        if matches!(&entry, Entry::Control { verb, .. } if verb == "kill") {
+        if matches!(&entry, Entry::Control { verb, .. } if verb == Verb::Kill.name()) {
             self.paused.release(resource);
             self.stale = true;
             let _gone = reply.send(Ok(json!({})));

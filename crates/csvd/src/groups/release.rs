@@ -11,6 +11,7 @@ use csv_cluster::groups::local::{Config, Input};
 use csv_node_tools::groups::MoveProgress;
 use csv_resource_host::protocol::Entry;
 use csv_types::NodeId;
+use csv_vm::verb::Verb;
 use serde_json::json;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -111,7 +112,7 @@ impl Driver {
                 .values()
                 .filter(|resource| resource.is_machine() && resource.status.state == ResourceState::Online);
             for machine in machines {
-                let (verb, arguments) = ("save".to_owned(), json!({}));
+                let (verb, arguments) = (Verb::Save.name().to_owned(), json!({}));
                 // Queued before the stop. A VM that cannot be saved is shut down.
                 self.hosts.call(&machine.name, Entry::Control { verb, arguments }, Caller::Nobody);
             }
@@ -122,7 +123,7 @@ impl Driver {
     /// A guest that has shut itself down and stays off must not boot because its node was stopped or drained.
     fn keep_off(&mut self, vm: &str) {
         let ((reply, answer), proposer, name) = (oneshot::channel(), self.proposer.clone(), vm.to_owned());
-        let status = Entry::Control { verb: csv_api_server::guest::STATUS.to_owned(), arguments: json!({}) };
+        let status = Entry::Control { verb: Verb::Status.name().to_owned(), arguments: json!({}) };
         self.hosts.call(vm, status, Caller::External(reply));
         self.node.runtime.spawn(async move {
             if answer.await.is_ok_and(|status| status.is_ok_and(|status| status["status"] == "off")) {

@@ -15,6 +15,7 @@ use csv_resource_host::api::Spec;
 use csv_resource_host::protocol::Entry;
 use csv_types::NodeId;
 use csv_vm::reply::GuestStatus;
+use csv_vm::verb::Verb;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -197,7 +198,7 @@ impl GroupService {
     }
 
     pub(super) async fn guest_status(&self, machine: &str) -> Result<GuestStatus, String> {
-        let reply = self.groups.control(machine, "status", json!({}), QUICK).await?;
+        let reply = self.groups.control(machine, Verb::Status.name(), json!({}), QUICK).await?;
         serde_json::from_value(reply).map_err(|error| format!("cannot read the status of {machine}: {error}"))
     }
 
@@ -235,7 +236,7 @@ impl GroupService {
         let from = self.node.db.read().groups.get(name).and_then(|group| group.owner);
         let listen = self.routes.migration_addr(from).ok_or("this node has no address")?.to_string();
         let arguments = json!({ "listen": listen, "hardware": hardware });
-        let entry = Entry::Control { verb: "incoming".to_owned(), arguments };
+        let entry = Entry::Control { verb: Verb::Incoming.name().to_owned(), arguments };
         step(Request::Call { resource: machine.to_owned(), entry }, PREPARE_LIMIT).await
     }
 

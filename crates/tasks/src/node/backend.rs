@@ -15,6 +15,7 @@ use csv_node_tools::request::{self, Ask, ClusterReply, ClusterRequest};
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
 use csv_vm::reply::GuestStatus;
+use csv_vm::verb::Verb;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -155,23 +156,31 @@ impl dyn Backend {
         }))
     }
 
-    /// Runs a verb without arguments on the node that owns the resource.
-    pub fn control(&self, resource: &str, verb: &str) -> Result<serde_json::Value> {
-        self.ask(request::Control {
-            resource: resource.to_owned(),
-            verb: verb.to_owned(),
-            arguments: serde_json::json!({}),
-        })
+    /// Runs a verb on the node that owns the resource, and reads its reply.
+    pub fn call<T: DeserializeOwned>(
+        &self,
+        resource: &str,
+        verb: Verb,
+        arguments: impl serde::Serialize,
+    ) -> Result<T> {
+        let (resource, verb, arguments) =
+            (resource.to_owned(), verb.name().to_owned(), serde_json::json!(arguments));
+        crate::decode(self.ask(request::Control { resource, verb, arguments })?)
     }
 
-    /// Runs a verb without arguments, and reads its reply.
-    pub fn verb<T: DeserializeOwned>(&self, resource: &str, verb: &str) -> Result<T> {
-        crate::decode(self.control(resource, verb)?)
+    /// Runs a verb without arguments.
+    pub fn verb<T: DeserializeOwned>(&self, resource: &str, verb: Verb) -> Result<T> {
+        self.call(resource, verb, serde_json::Map::new())
+    }
+
+    /// Runs a verb without arguments, for its effect.
+    pub fn control(&self, resource: &str, verb: Verb) -> Result<()> {
+        self.verb::<serde::de::IgnoredAny>(resource, verb).map(drop)
     }
 
     /// The reply of a VM to the verb `status`.
     pub fn guest_status(&self, name: &str) -> Option<GuestStatus> {
-        self.verb(name, super::guest::STATUS).ok()
+        self.verb(name, Verb::Status).ok()
     }
 
     /// Marks the present in the history of a VM or volume.

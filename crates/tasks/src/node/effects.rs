@@ -9,6 +9,7 @@ use csv_node_tools::request::{ClusterReply, ClusterRequest};
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
 use csv_types::{snapshot, subvolume};
+use csv_vm::verb::Verb;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -76,7 +77,7 @@ impl Effects {
 fn is_query(request: &ClusterRequest) -> bool {
     use ClusterRequest as Is;
     matches!(request, Is::Command(ask) if is_bookkeeping(&ask.command))
-        || matches!(request, Is::Control(ask) if ask.verb == super::guest::STATUS)
+        || matches!(request, Is::Control(ask) if ask.verb == Verb::Status.name())
         || matches!(
             request,
             Is::CatchUp(_)

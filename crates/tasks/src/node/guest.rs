@@ -7,9 +7,6 @@ use csv_vm::qemu;
 use csv_vm::reply::GuestStatus;
 use std::collections::BTreeMap;
 
-/// The verb. It changes nothing.
-pub const STATUS: &str = "status";
-
 /// The edits of `machine` that its guest does not run with. `None` if the status does not report its configuration.
 #[must_use]
 pub fn pending_changes(machine: &Resource, status: &GuestStatus) -> Option<Vec<PendingChange>> {

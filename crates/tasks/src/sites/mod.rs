@@ -25,6 +25,7 @@ use crate::node::worker::in_helper;
 use crate::{Backend, Result};
 use csv_file_helper::files::Operation;
 use csv_file_helper::replication::LinkJob;
+use csv_vm::verb::Verb;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
@@ -37,7 +38,7 @@ pub fn give_up(node: &dyn Backend, id: Uuid, lost: &Lost) -> Result<()> {
     let db = node.fresh_db()?;
     let commands = custody::surrender(&db, id, lost);
     if let Some(vm) = db.vm_by_id(id).filter(|vm| edits::is_active(&db, vm) && !commands.is_empty()) {
-        let _stopped_by_the_commands = node.control(&vm.name, "kill");
+        let _stopped_by_the_commands = node.control(&vm.name, Verb::Kill);
     }
     // A takeover may be completing.
     node.order_unless_changed(&db, &[custody::FAILOVER_COUNTS.key(id).name()], commands).map(drop)

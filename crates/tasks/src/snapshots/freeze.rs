@@ -4,10 +4,9 @@ use super::sets::Quiesce;
 use crate::{Result, Running};
 use csv_api_client::model::Problem;
 use csv_cluster::db::GroupState;
-use csv_node_tools::request;
 use csv_types::snapshot::Label;
-use csv_vm::agent::{FREEZE, THAW};
 use csv_vm::reply::{Freezing, Thawing};
+use csv_vm::verb::Verb;
 use serde::de::DeserializeOwned;
 use std::time::{Duration, Instant};
 
@@ -45,10 +44,8 @@ impl<'a> Freeze<'a> {
         Some(format!("the snapshot is as after a power cut, because the guest could not be frozen: {why}"))
     }
 
-    fn call<T: DeserializeOwned>(&self, verb: &str, holder: &str) -> Result<T> {
-        let (resource, verb, arguments) =
-            (self.vm.to_owned(), verb.to_owned(), serde_json::json!({ "holder": holder }));
-        crate::decode(self.task.node().ask(request::Control { resource, verb, arguments })?)
+    fn call<T: DeserializeOwned>(&self, verb: Verb, holder: &str) -> Result<T> {
+        self.task.node().call(self.vm, verb, serde_json::json!({ "holder": holder }))
     }
 
     /// The generation of the VM's group, and whether that is between two nodes.
@@ -61,7 +58,7 @@ impl<'a> Freeze<'a> {
     /// Repeats the verb while its reply is pending, or the guest is being moved.
     fn complete<T: DeserializeOwned>(
         &self,
-        verb: &str,
+        verb: Verb,
         holder: &str,
         is_pending: fn(&T) -> bool,
     ) -> Result<T> {
@@ -91,9 +88,9 @@ impl Quiesce for Freeze<'_> {
     fn begin(&mut self, label: &mut Label) {
         if self.is_wanted && self.lapses < LAPSES_MAX {
             let holder = label.id.to_string();
-            let reply = self.complete(FREEZE.0, &holder, |reply: &Freezing| reply.is_pending);
+            let reply = self.complete(Verb::Freeze, &holder, |reply: &Freezing| reply.is_pending);
             if reply.is_err() {
-                let _or_its_node_thaws_it_later = self.call::<Thawing>(THAW.0, &holder);
+                let _or_its_node_thaws_it_later = self.call::<Thawing>(Verb::Thaw, &holder);
             }
             self.holder = reply.as_ref().is_ok_and(|reply| reply.frozen).then_some(holder);
             self.obstacle = reply.err().map(|problem| problem.detail);
@@ -103,7 +100,7 @@ impl Quiesce for Freeze<'_> {
 
     fn end(&mut self) -> Result<()> {
         let Some(holder) = self.holder.take() else { return Ok(()) };
-        let problem = match self.complete(THAW.0, &holder, |reply: &Thawing| reply.is_pending) {
+        let problem = match self.complete(Verb::Thaw, &holder, |reply: &Thawing| reply.is_pending) {
             Ok(Thawing { was_frozen: true, .. }) => return Ok(()),
             Ok(_) => Problem::conflict("it was thawed before the snapshot was taken"),
             Err(problem) => problem,

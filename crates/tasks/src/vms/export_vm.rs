@@ -12,6 +12,7 @@ use crate::{Result, Running};
 use anyhow::bail;
 use csv_api_client::model::Problem;
 use csv_cluster::db::{Claim, ClusterDb, Command, Resource, ResourceState};
+use csv_vm::verb::Verb;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -42,7 +43,7 @@ impl ExportVm {
         }
         let db = task.node().fresh_db()?;
         self.node = runs_on(&db, named_vm(&db, &self.name)?).map_err(Problem::conflict)?;
-        task.node().control(&self.name, "give-back")?;
+        task.node().control(&self.name, Verb::GiveBack)?;
         task.commit_with([match self.group.clone() {
             Some(name) => Command::GroupOffline { name, reason: "it is being exported".to_owned() },
             None => Command::ResourceOffline { name: self.name.clone() },

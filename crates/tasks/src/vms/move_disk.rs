@@ -21,8 +21,9 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{DiskKind, Problem, VmDisk};
 use csv_cluster::db::{Access, Claim, ClusterDb, Volume};
 use csv_file_helper::files::{DiskStep, Estimate, Intent};
-use csv_vm::disk_move::{self, DEFINITION, MOVE_DISK, NVRAM, Outcome, Plan, Progress, reached};
+use csv_vm::disk_move::{self, DEFINITION, NVRAM, Outcome, Plan, Progress, reached};
 use csv_vm::qemu;
+use csv_vm::verb::Verb;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -282,7 +283,7 @@ impl MoveDisk {
         }
         let guest = Guest::of(task, db, &self.vm)?;
         if is_active(&guest.db, &guest.vm) {
-            guest.control(MOVE_DISK, disk_move::Step::Stop { id: Some(plan.id.clone()) })?;
+            guest.control(Verb::MoveDisk, disk_move::Step::Stop { id: Some(plan.id.clone()) })?;
         }
         let outcome = guest.on_volumes(DiskStep::Decide(plan.clone()))?;
         if outcome == Outcome::Committed {
@@ -355,10 +356,10 @@ fn mirror(
     show: impl Fn(u8) -> Result<()>,
 ) -> Result<Option<f64>> {
     let run_dir = &guest.node.config().run_dir;
-    let started = guest.control(MOVE_DISK, disk_move::Step::Start { plan: plan.clone(), mibps })?;
+    let started = guest.control(Verb::MoveDisk, disk_move::Step::Start { plan: plan.clone(), mibps })?;
     reached(run_dir, "copying");
     loop {
-        let reply = guest.control(MOVE_DISK, disk_move::Step::Poll { id: plan.id.clone() })?;
+        let reply = guest.control(Verb::MoveDisk, disk_move::Step::Poll { id: plan.id.clone() })?;
         let Progress { done_bytes, total_bytes, is_ready } = crate::decode(reply)?;
         let percent = (u128::from(done_bytes) * 100).checked_div(total_bytes.into()).unwrap_or(0);
         show(u8::try_from(percent).unwrap_or(100))?;
@@ -368,7 +369,7 @@ fn mirror(
         std::thread::sleep(LOOK_EVERY);
     }
     reached(run_dir, "ready");
-    let reply = guest.control(MOVE_DISK, disk_move::Step::Switch { id: plan.id.clone() })?;
+    let reply = guest.control(Verb::MoveDisk, disk_move::Step::Switch { id: plan.id.clone() })?;
     reached(run_dir, "switched");
     Ok([started, reply].iter().filter_map(|step| step["pause_ms"].as_f64()).reduce(f64::max))
 }

@@ -11,6 +11,7 @@ use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::Remedy;
 use csv_cluster::db::{Claim, ClusterDb, Command, ResourceState};
+use csv_vm::verb::Verb;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,7 +43,7 @@ impl Reboot {
         if vm.properties.get("offline_action").is_some_and(|action| action != "shutdown")
             && vm.status.state == ResourceState::Online
         {
-            task.node().control(&name, "shutdown")?;
+            task.node().control(&name, Verb::Shutdown)?;
         }
         task.commit_with([match self.group.clone() {
             Some(name) => Command::GroupOffline { name, reason: "it is being rebooted".to_owned() },

@@ -10,13 +10,13 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, Remedy, VmDisk};
 use csv_cluster::db::{ClusterDb, Command, GroupState, Resource, ResourceChange, ResourceState, Volume};
 use csv_file_helper::files::{DiskJob, DiskStep, Intent, Operation};
-use csv_node_tools::request;
-use csv_vm::devices::{self, Change, Devices, Growth};
+use csv_vm::devices::{Change, Devices, Growth};
 use csv_vm::qemu;
 use csv_vm::reply::{DeviceChanged, GuestStatus};
+use csv_vm::verb::Verb;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -88,12 +88,8 @@ impl<'a> Guest<'a> {
         in_helper(self.node, "", self.operation(step), HELPER_LIMIT_S)
     }
 
-    pub(crate) fn control(&self, verb: &str, arguments: impl Serialize) -> Result<Value> {
-        self.node.ask(request::Control {
-            resource: self.vm.name.clone(),
-            verb: verb.to_owned(),
-            arguments: json!(arguments),
-        })
+    pub(crate) fn control(&self, verb: Verb, arguments: impl Serialize) -> Result<Value> {
+        self.node.call(&self.vm.name, verb, arguments)
     }
 
     pub fn devices(&self) -> Result<Devices> {
@@ -109,7 +105,7 @@ impl<'a> Guest<'a> {
         if !self.is_running()? {
             return Ok(Vec::new());
         }
-        let status: GuestStatus = self.node.verb(&self.vm.name, crate::node::guest::STATUS)?;
+        let status: GuestStatus = self.node.verb(&self.vm.name, Verb::Status)?;
         if self.is_built_in() {
             let properties = status.properties.unwrap_or_default();
             return Ok(qemu::devices(&properties).unwrap_or_default().disks);
@@ -194,7 +190,7 @@ impl<'a> Guest<'a> {
             .map_err(refused)?;
         let is_running = self.is_running()?;
         let pending = match is_running {
-            true => crate::decode::<DeviceChanged>(self.control(devices::CHANGE.0, change)?)?.pending,
+            true => crate::decode::<DeviceChanged>(self.control(Verb::ChangeDevice, change)?)?.pending,
             false if after.is_none() => self.on_volumes(DiskStep::Edit(change.clone()))?,
             false if self.is_saved() => {
                 Some("the VM resumes with the devices that it was saved with".to_owned())
@@ -221,7 +217,7 @@ impl<'a> Guest<'a> {
         }
         match self.running_disks()?.iter().find(|running| self.is_same_file(running, &disk)) {
             Some(running) => {
-                self.control(devices::GROW.0, Growth { disk: running.name.clone(), size_bytes }).map(drop)
+                self.control(Verb::GrowDisk, Growth { disk: running.name.clone(), size_bytes }).map(drop)
             }
             None => {
                 let files = Vec::from_iter(disk.path.as_ref().map(Into::into));

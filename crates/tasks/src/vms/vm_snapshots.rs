@@ -3,7 +3,6 @@
 use crate::config::edits::named_vm;
 use crate::config::order::Unmet;
 use crate::config::site_records::VmRecord;
-use crate::node::guest::STATUS;
 use crate::node::names;
 use crate::node::paths;
 use crate::node::paths::{by_volume, locate, readable};
@@ -22,6 +21,7 @@ use csv_file_helper::files::{Operation, VmFiles, VmFilesJob};
 use csv_types::NodeId;
 use csv_types::snapshot::{DIRECTORY, VmLabel};
 use csv_vm::reply::GuestStatus;
+use csv_vm::verb::Verb;
 use csv_vm::vm_copy;
 use csv_vm::vm_copy::Renames;
 use serde::{Deserialize, Serialize};
@@ -77,7 +77,7 @@ fn settled_status(node: &dyn Backend, vm: &Resource) -> Result<GuestStatus> {
     let owner = || Ok::<_, Problem>(node.db()?.groups.get(&vm.group).map(|group| group.generation));
     let began = Instant::now();
     loop {
-        let (before, status) = (owner()?, node.verb::<GuestStatus>(&vm.name, STATUS)?);
+        let (before, status) = (owner()?, node.verb::<GuestStatus>(&vm.name, Verb::Status)?);
         let is_between =
             status.has_left() || status.has_arrived() || (!status.is_running() && owner()? != before);
         if !is_between || began.elapsed() > HANDOVER_LIMIT {

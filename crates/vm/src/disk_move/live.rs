@@ -16,8 +16,6 @@ use std::time::{Duration, Instant};
 
 /// For a step on the volumes. A failover of their coordinator takes less.
 pub(crate) const VOLUME_LIMIT: Duration = Duration::from_secs(60);
-pub(crate) const VERB: (&str, &str) =
-    ("move-disk", "one step of `csvctl vm move-disk`; step=stop ends a move that is stuck: {step, id}");
 
 /// The arguments of the verb.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -96,7 +94,7 @@ pub(crate) trait Mirror {
 
 /// Runs the verb.
 pub(crate) fn run(vm: &mut impl Mirror, arguments: &Value) -> Result<Value, Failure> {
-    match crate::devices::arguments(VERB.0, arguments)? {
+    match crate::devices::arguments(crate::verb::Verb::MoveDisk.name(), arguments)? {
         Step::Start { plan, mibps } => start(vm, &plan, mibps),
         Step::Poll { id } => {
             job_of(vm, &id).and_then(|job| vm.progress(&job.plan)).map(|progress| json!(progress))

@@ -17,7 +17,7 @@ mod plan;
 
 pub(crate) use defects::CopyMode;
 pub(crate) use live::{
-    Job, Mirror, VERB, VOLUME_LIMIT, VolumeWork, is_switching, refuse_during, run, settle, settle_switch,
+    Job, Mirror, VOLUME_LIMIT, VolumeWork, is_switching, refuse_during, run, settle, settle_switch,
 };
 pub use live::{Progress, Step};
 pub use plan::{Outcome, Plan};
@@ -32,8 +32,6 @@ pub fn reached(run_dir: &std::path::Path, step: &str) {
     }
 }
 
-/// The verb that takes a [`Step`].
-pub const MOVE_DISK: &str = VERB.0;
 /// Stands in the place of a disk's name for the UEFI variables of a VM.
 pub const NVRAM: &str = "nvram";
 /// The name under which the TPM state of a libvirt guest is moved.

@@ -3,111 +3,93 @@
 use super::agent::DomainAgent;
 use super::domain::{Domain, Phase};
 use crate::reply::{Freezing, GuestHardware, GuestStatus};
-use crate::{agent, devices, disk_move};
+use crate::verb::{Verb, Verbs};
+use crate::{devices, disk_move};
 use csv_resource_api::api::{Failure, Resource};
 use serde_json::{Value, json};
 
-/// Verbs, with what they do.
-pub(super) const VERBS: [(&str, &str); 23] = [
-    ("paths", "show the addresses of the display and serial console: {}"),
-    ("status", "show the state of the domain: {}"),
-    crate::guest_stats::VERB,
-    ("pause", "pause the guest's CPUs; the resource stays online: {}"),
-    ("resume", "resume a paused guest: {}"),
-    ("reset", "reset the guest: {}"),
-    ("powerdown", "press the power button once: {}"),
-    ("start", "restart a guest that shut itself down (on_guest_shutdown=stay): {}"),
-    crate::PING_AGENT,
-    agent::FREEZE,
-    agent::THAW,
-    devices::CHANGE,
-    devices::GROW,
-    disk_move::VERB,
-    ("kill", "make the next offline power off the guest immediately: {}"),
-    (
-        "give-back",
-        "return the domain to libvirt; the next offline, if within a minute, leaves the guest running: {}",
-    ),
-    ("incoming", "live migration target: wait for the guest: {listen}"),
-    ("migrate", "source: send the guest: {uri}"),
-    ("arrived", "target: wait for the guest to arrive, then resume it: {wait_ms, paused}"),
-    ("hold", "source: confirm that the migration of the sent guest is still in progress: {}"),
-    ("take-back", "source: migrate back a guest that was not resumed on any node: {}"),
-    ("migrated", "source: forget a guest that now runs on another node: {}"),
-    ("cancel-incoming", "target: stop waiting for the guest: {}"),
-];
-
-/// Verbs that are virsh's, under its name for them.
-const BUTTONS: [(&str, &str); 4] =
-    [("pause", "suspend"), ("resume", "resume"), ("reset", "reset"), ("powerdown", "shutdown")];
+pub(super) const VERBS: Verbs = Verbs {
+    owner: "a libvirt guest",
+    lacks: &[Verb::Shutdown, Verb::Save, Verb::DiscardSaved, Verb::Screendump, Verb::Qmp],
+    own_help: &[
+        (Verb::Paths, "show the addresses of the display and serial console: {}"),
+        (Verb::Status, "show the state of the domain: {}"),
+        (Verb::Incoming, "live migration target: wait for the guest: {listen}"),
+        (Verb::Migrate, "source: send the guest: {uri}"),
+        (Verb::TakeBack, "source: migrate back a guest that was not resumed on any node: {}"),
+        (Verb::Migrated, "source: forget a guest that now runs on another node: {}"),
+    ],
+};
 
 impl Domain {
-    pub(super) fn verb(&mut self, verb: &str, arguments: &Value) -> Result<Value, Failure> {
-        if !["status", "stats", "paths", "kill", "ping-agent"].contains(&verb) {
+    pub(super) fn verb(&mut self, name: &str, arguments: &Value) -> Result<Value, Failure> {
+        let verb = Verb::named(name).ok_or_else(|| VERBS.unsupported(name))?;
+        self.pause.check_verb(verb)?;
+        self.stall.check_verb(verb)?;
+        self.hang.before_verb(self.guest_qemu(), verb)?;
+        if !verb.ignores_disks() {
             disk_move::settle_switch(self)?;
         }
-        if let Some((_, button)) = BUTTONS.iter().find(|(name, _)| *name == verb) {
-            if self.phase() != Some(Phase::Running) {
-                return Err(Failure::new("the guest does not run on this node now"));
-            }
-            let uuid = &self.here()?.uuid;
-            // libvirt refuses to resume a guest that runs, as one does whose process was just continued.
-            let runs = || {
-                self.virsh.state(uuid).is_ok_and(|state| state.is_some_and(|state| state.word == "running"))
-            };
-            if verb != "resume" || !(self.wake(uuid)? || runs()) {
-                self.virsh.ask(&[*button, uuid])?;
-            }
-            if verb == "resume" {
-                self.agent.note_pause();
-            }
-            return Ok(json!({}));
-        }
         match verb {
-            "status" => return self.status().map(|status| json!(status)),
-            "stats" => return super::stats::collect(self, crate::guest_stats::is_brief(arguments)),
-            "start" if self.phase() == Some(Phase::Off) => self.online()?,
-            "start" => {
+            Verb::Pause => self.press("suspend")?,
+            Verb::Resume => self.press("resume").inspect(|()| self.agent.note_pause())?,
+            Verb::Reset => self.press("reset")?,
+            Verb::Powerdown => self.press("shutdown")?,
+            Verb::Status => return self.status().map(|status| json!(status)),
+            Verb::Stats => return super::stats::collect(self, crate::guest_stats::is_brief(arguments)),
+            Verb::Start if self.phase() == Some(Phase::Off) => self.online()?,
+            Verb::Start => {
                 return Err(Failure::new("the guest has not shut itself down; use `csvctl vm start`"));
             }
-            "paths" => {
+            Verb::Paths => {
                 let uuid = self.here()?.uuid.clone();
                 let told = |what| self.virsh.ask(&[what, &uuid]).ok().map(|said| said.trim().to_owned());
                 return Ok(json!({ "screen": told("vncdisplay"), "serial": told("ttyconsole") }));
             }
-            "change-device" => return self.change_device(devices::arguments(verb, arguments)?),
-            "grow-disk" => return self.grow_disk(devices::arguments(verb, arguments)?),
-            "move-disk" => return disk_move::run(self, arguments),
-            "kill" => self.kills_next = true,
-            "give-back" => self.give_back()?,
-            "incoming" => return self.incoming(arguments),
+            Verb::ChangeDevice => return self.change_device(devices::arguments(name, arguments)?),
+            Verb::GrowDisk => return self.grow_disk(devices::arguments(name, arguments)?),
+            Verb::MoveDisk => return disk_move::run(self, arguments),
+            Verb::Kill => self.kills_next = true,
+            Verb::GiveBack => self.give_back()?,
+            Verb::Incoming => return self.incoming(arguments),
             // Unlike `qemu-agent-command`, this query does not mark the domain as tainted.
-            "ping-agent" => drop(self.virsh.ask(&["domtime", &self.here()?.uuid])?),
-            "freeze" if !self.has_agent()? => {
+            Verb::PingAgent => drop(self.virsh.ask(&["domtime", &self.here()?.uuid])?),
+            Verb::Freeze if !self.has_agent()? => {
                 return Ok(json!(Freezing { frozen: false, is_pending: false }));
             }
-            "freeze" => return self.agent.freeze(&self.agent_channel()?, arguments),
-            "thaw" => return self.agent.thaw(&self.agent_channel()?, arguments),
-            "migrate" => {
+            Verb::Freeze => return self.agent.freeze(&self.agent_channel()?, arguments),
+            Verb::Thaw => return self.agent.thaw(&self.agent_channel()?, arguments),
+            Verb::Migrate => {
                 disk_move::refuse_during(self, "migrate the guest")?;
                 self.agent.release(&self.agent_channel()?, || false);
                 return self.migrate(arguments);
             }
-            "arrived" => return self.arrived(arguments).inspect(|_| self.agent.note_arrival()),
-            "hold" if self.phase() == Some(Phase::Migrated) => self.enter_phase(Phase::Migrated)?,
-            "hold" => return Err(Failure::new("the guest has not been migrated from this node")),
-            "take-back" => self.take_back()?,
-            "migrated" => return self.leave(Phase::Migrated),
-            "cancel-incoming" => return self.leave(Phase::Incoming),
-            other => {
-                let known: Vec<&str> = VERBS.iter().map(|(verb, _)| *verb).collect();
-                return Err(Failure::Unsupported(format!(
-                    "a libvirt guest does not support \"{other}\"; supported verbs: {}",
-                    known.join(", ")
-                )));
+            Verb::Arrived => return self.arrived(arguments).inspect(|_| self.agent.note_arrival()),
+            Verb::Hold if self.phase() == Some(Phase::Migrated) => self.enter_phase(Phase::Migrated)?,
+            Verb::Hold => return Err(Failure::new("the guest has not been migrated from this node")),
+            Verb::TakeBack => self.take_back()?,
+            Verb::Migrated => return self.leave(Phase::Migrated),
+            Verb::CancelIncoming => return self.leave(Phase::Incoming),
+            Verb::Shutdown | Verb::Save | Verb::DiscardSaved | Verb::Screendump | Verb::Qmp => {
+                return Err(VERBS.unsupported(name));
             }
         }
         Ok(json!({}))
+    }
+
+    /// Runs a command of virsh on the guest.
+    fn press(&self, button: &str) -> Result<(), Failure> {
+        if self.phase() != Some(Phase::Running) {
+            return Err(Failure::new("the guest does not run on this node now"));
+        }
+        let uuid = &self.here()?.uuid;
+        // libvirt refuses to resume a guest that runs, as one does whose process was just continued.
+        let runs =
+            || self.virsh.state(uuid).is_ok_and(|state| state.is_some_and(|state| state.word == "running"));
+        if button != "resume" || !(self.wake(uuid)? || runs()) {
+            self.virsh.ask(&[button, uuid])?;
+        }
+        Ok(())
     }
 
     fn has_agent(&self) -> Result<bool, Failure> {

@@ -108,9 +108,9 @@ pub(super) struct Domain {
     /// Its disks. While they stay the same the volume is not accessed, since it may be paused.
     followed_disks: Option<Disks>,
     pub(super) hanging: Bounded,
-    pause: Pause,
+    pub(super) pause: Pause,
     pub(super) stall: StallGuard,
-    hang: Hang,
+    pub(super) hang: Hang,
 
     /// Another node may have started the guest, so this one must store nothing about it on the volume.
     is_paused: bool,
@@ -889,9 +889,6 @@ impl Resource for Domain {
     }
 
     fn control(&mut self, verb: &str, arguments: &Value) -> Result<Value, Failure> {
-        self.pause.check_verb(verb)?;
-        self.stall.check_verb(verb)?;
-        self.hang.before_verb(self.guest_qemu(), verb)?;
         self.verb(verb, arguments)
     }
 }

@@ -168,7 +168,7 @@ impl ResourceType for LibvirtDomain {
             name: csv_types::groups::DOMAIN.into(),
             help: "A libvirt guest with failover and live migration".into(),
             properties,
-            verbs: control::VERBS.iter().map(|(verb, help)| ((*verb).into(), (*help).into())).collect(),
+            verbs: control::VERBS.described().collect(),
             // Checks a process and a file's time, and bounds how long a new disk is missing from the definition. A thorough
             // look asks libvirt, by processes of its own.
             looks_alive: Duration::from_millis(500),

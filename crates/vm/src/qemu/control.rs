@@ -4,7 +4,8 @@ use super::config::OfflineAction;
 use super::machine::{Machine, Polled};
 use super::running::{Phase, QUICK};
 use crate::reply::{self, Freezing, GuestHardware, GuestStatus};
-use crate::{agent, devices, disk_move};
+use crate::verb::{Verb, Verbs};
+use crate::{devices, disk_move};
 use csv_resource_api::api::{EventLevel, Failure};
 use serde_json::{Value, json};
 use std::fs::File;
@@ -15,65 +16,37 @@ use std::time::Duration;
 /// Longest that a raw command may take.
 const QMP_LIMIT: Duration = Duration::from_secs(60);
 
-/// Verbs, with what they do.
-pub(crate) const VERBS: [(&str, &str); 27] = [
-    ("status", "show the VM's state and hardware: {}"),
-    crate::guest_stats::VERB,
-    ("pause", "pause the guest's CPUs; the resource stays online: {}"),
-    ("resume", "resume a paused guest: {}"),
-    ("reset", "reset the guest: {}"),
-    ("powerdown", "press the power button once: {}"),
-    ("start", "restart a guest that shut itself down (on_guest_shutdown=stay): {}"),
-    ("shutdown", "make the next offline shut the guest down, overriding offline_action: {}"),
-    ("save", "make the next offline save the guest: {}"),
-    ("kill", "make the next offline power off the guest immediately: {}"),
-    crate::PING_AGENT,
-    agent::FREEZE,
-    agent::THAW,
-    devices::CHANGE,
-    devices::GROW,
-    disk_move::VERB,
-    ("discard-saved", "discard the saved state, so that the next start is a cold boot: {}"),
-    ("screendump", "write a screenshot (PPM; needs vnc): {path}"),
-    ("qmp", "run a QEMU monitor (QMP) command unchanged: {execute, arguments}"),
-    ("incoming", "live migration target: wait for the guest: {listen, hardware, tls, channels}"),
-    (
-        "migrate",
-        "source: send the guest: {uri, tls, key, tls_hostname, bandwidth_mib, downtime_ms, channels, timeout_s}",
-    ),
-    ("arrived", "target: wait for the guest to arrive, then resume it: {wait_ms, paused}"),
-    ("hold", "source: confirm that the migration of the sent guest is still in progress: {}"),
-    ("take-back", "source: resume a sent guest locally if it was not resumed on any node: {}"),
-    ("migrated", "source: clean up after a guest that now runs on another node: {}"),
-    ("cancel-incoming", "target: stop waiting for the guest: {}"),
-    ("paths", "list the sockets and files of the running VM: {}"),
-];
+pub(crate) const VERBS: Verbs = Verbs { owner: "a virtual machine", lacks: &[Verb::GiveBack], own_help: &[] };
 
 impl Machine {
-    pub(crate) fn verb(&mut self, verb: &str, arguments: &Value) -> Result<Value, Failure> {
-        if !["status", "stats", "paths", "kill", "ping-agent"].contains(&verb) {
+    pub(crate) fn verb(&mut self, name: &str, arguments: &Value) -> Result<Value, Failure> {
+        let verb = Verb::named(name).ok_or_else(|| VERBS.unsupported(name))?;
+        self.pause.check_verb(verb)?;
+        self.stall.check_verb(verb)?;
+        self.hang.before_verb(self.guest_qemu(), verb)?;
+        if !verb.ignores_disks() {
             disk_move::settle_switch(self)?;
         }
         match verb {
-            "change-device" => self.change_device(&devices::arguments(verb, arguments)?),
-            "grow-disk" => self.grow_disk(devices::arguments(verb, arguments)?),
-            "move-disk" => disk_move::run(self, arguments),
-            "status" => self.tell_status().map(|status| json!(status)),
-            "stats" => {
+            Verb::ChangeDevice => self.change_device(&devices::arguments(name, arguments)?),
+            Verb::GrowDisk => self.grow_disk(devices::arguments(name, arguments)?),
+            Verb::MoveDisk => disk_move::run(self, arguments),
+            Verb::Status => self.tell_status().map(|status| json!(status)),
+            Verb::Stats => {
                 super::stats::collect(self, self.online_running()?, crate::guest_stats::is_brief(arguments))
             }
-            "paths" => Ok(self.tell_paths()),
-            "pause" => self.button("stop", "paused by an administrator"),
-            "resume" => {
+            Verb::Paths => Ok(self.tell_paths()),
+            Verb::Pause => self.button("stop", "paused by an administrator"),
+            Verb::Resume => {
                 self.online_running()?.wake()?;
                 self.unsave()?;
                 let resumed = self.button("cont", "resumed by an administrator")?;
                 self.kept_stopped = false;
                 Ok(resumed)
             }
-            "reset" => self.button("system_reset", "reset by an administrator"),
-            "powerdown" => self.button("system_powerdown", "power button pressed by an administrator"),
-            "start" => {
+            Verb::Reset => self.button("system_reset", "reset by an administrator"),
+            Verb::Powerdown => self.button("system_powerdown", "power button pressed by an administrator"),
+            Verb::Start => {
                 // It may have shut itself down since the last look.
                 let _ = csv_resource_api::api::Resource::looks_alive(self);
                 // Any other machine that does not run is offline, and perhaps online elsewhere.
@@ -83,8 +56,8 @@ impl Machine {
                 csv_resource_api::api::Resource::online(self)?;
                 Ok(json!({}))
             }
-            "shutdown" => Ok(self.offline_by(OfflineAction::Shutdown)),
-            "save" => {
+            Verb::Shutdown => Ok(self.offline_by(OfflineAction::Shutdown)),
+            Verb::Save => {
                 if self.state_path().is_none() {
                     return Err(Failure::Config(
                         "the VM has no disk to store the saved state next to; set save_dir".into(),
@@ -92,32 +65,28 @@ impl Machine {
                 }
                 Ok(self.offline_by(OfflineAction::Save))
             }
-            "kill" => Ok(self.offline_by(OfflineAction::Kill)),
-            "ping-agent" => self.ping_agent(),
-            "freeze" if !self.config.guest_agent => Ok(json!(Freezing { frozen: false, is_pending: false })),
-            "freeze" => self.reach_agent().and_then(|socket| self.agent.freeze(&socket, arguments)),
-            "thaw" => self.reach_agent().and_then(|socket| self.agent.thaw(&socket, arguments)),
-            "discard-saved" => Ok(json!({ "discarded": self.discard_saved()? })),
-            "screendump" => self.screendump(arguments),
-            "qmp" => self.raw(arguments),
-            "incoming" => self.incoming(arguments),
-            "migrate" => {
+            Verb::Kill => Ok(self.offline_by(OfflineAction::Kill)),
+            Verb::PingAgent => self.ping_agent(),
+            Verb::Freeze if !self.config.guest_agent => {
+                Ok(json!(Freezing { frozen: false, is_pending: false }))
+            }
+            Verb::Freeze => self.reach_agent().and_then(|socket| self.agent.freeze(&socket, arguments)),
+            Verb::Thaw => self.reach_agent().and_then(|socket| self.agent.thaw(&socket, arguments)),
+            Verb::DiscardSaved => Ok(json!({ "discarded": self.discard_saved()? })),
+            Verb::Screendump => self.screendump(arguments),
+            Verb::Qmp => self.raw(arguments),
+            Verb::Incoming => self.incoming(arguments),
+            Verb::Migrate => {
                 disk_move::refuse_during(self, "migrate the guest")?;
                 self.agent.release(&self.agent_socket(), || false);
                 self.migrate(arguments)
             }
-            "arrived" => self.arrived(arguments),
-            "hold" => self.hold(),
-            "take-back" => self.take_back().map(|()| json!({})),
-            "migrated" => self.migrated(),
-            "cancel-incoming" => self.cancel_incoming(),
-            other => {
-                let known: Vec<&str> = VERBS.iter().map(|(verb, _)| *verb).collect();
-                Err(Failure::Unsupported(format!(
-                    "a virtual machine does not support \"{other}\"; supported verbs: {}",
-                    known.join(", ")
-                )))
-            }
+            Verb::Arrived => self.arrived(arguments),
+            Verb::Hold => self.hold(),
+            Verb::TakeBack => self.take_back().map(|()| json!({})),
+            Verb::Migrated => self.migrated(),
+            Verb::CancelIncoming => self.cancel_incoming(),
+            Verb::GiveBack => Err(VERBS.unsupported(name)),
         }
     }
 

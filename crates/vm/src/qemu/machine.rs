@@ -108,8 +108,8 @@ pub(crate) struct Machine {
     dead_since: Option<Instant>,
 
     pub(crate) hanging: Bounded,
-    pause: Pause,
-    hang: Hang,
+    pub(super) pause: Pause,
+    pub(super) hang: Hang,
     pub(super) stall: StallGuard,
 }
 
@@ -705,7 +705,7 @@ impl Machine {
     }
 
     /// The QEMU of a guest that is on this node.
-    fn guest_qemu(&self) -> Option<Identity> {
+    pub(super) fn guest_qemu(&self) -> Option<Identity> {
         self.running.as_ref().filter(|running| running.phase == Phase::Running).map(Running::identity)
     }
 
@@ -938,7 +938,7 @@ impl Resource for Machine {
     }
 
     fn before_verb(&mut self, verb: &str, spec: &Spec) -> Result<(), Failure> {
-        if verb == "start" {
+        if verb == crate::verb::Verb::Start.name() {
             self.configured = Config::read(&spec.properties).map_err(Failure::Config)?;
         }
         Ok(())
@@ -951,9 +951,6 @@ impl Resource for Machine {
     }
 
     fn control(&mut self, verb: &str, arguments: &serde_json::Value) -> Result<serde_json::Value, Failure> {
-        self.pause.check_verb(verb)?;
-        self.stall.check_verb(verb)?;
-        self.hang.before_verb(self.guest_qemu(), verb)?;
         self.verb(verb, arguments)
     }
 }

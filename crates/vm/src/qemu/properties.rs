@@ -6,7 +6,6 @@ use std::time::Duration;
 
 /// What the type says of itself.
 pub(crate) fn info() -> TypeInfo {
-    let verbs = super::control::VERBS;
     let mut properties = hardware();
     properties.extend(devices());
     properties.extend(process());
@@ -18,7 +17,7 @@ pub(crate) fn info() -> TypeInfo {
         name: csv_types::groups::MACHINE.into(),
         help: "A QEMU virtual machine with failover and live migration".into(),
         properties,
-        verbs: verbs.iter().map(|(verb, help)| ((*verb).to_owned(), (*help).to_owned())).collect(),
+        verbs: super::control::VERBS.described().collect(),
         looks_alive: Duration::from_secs(5),
         is_alive: Duration::from_secs(5),
         shared: false,
