@@ -51,7 +51,9 @@ struct Case {
     change: &'static str,
 }
 
-const CASES: [Case; 24] = [
+const CASES: [Case; 26] = [
+    Case { first: "ln f g && mv g h", holds: "[ $(stat -c %h f) = 2 ]", change: "mv h i && rm i" },
+    Case { first: "ln f g", holds: "[ $(stat -c %h f) = 2 ]", change: "mv g h && mv d/f i && mv i h" },
     Case { first: ":", holds: r#"[ "$(echo *)" = "d f" ]"#, change: ": >g" },
     Case { first: ":", holds: r#"[ "$(echo *)" = "d f" ]"#, change: "mv f d/g" },
     Case { first: "ls -l && echo *", holds: "[ ! -x f ]", change: "chmod +x f" },

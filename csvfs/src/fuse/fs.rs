@@ -383,11 +383,7 @@ impl Filesystem for CsvFs {
                 let moved = self.client.meta.meant(from.dir, from.name);
                 self.note_name(moved.and_then(|file| self.client.inodes.by_file(file)), *to);
             }
-            self.client.meta.renamed(
-                [from, to],
-                moves,
-                outcome.as_ref().ok().filter(|reply| reply.lease).map(|reply| (asked, reply)),
-            );
+            self.client.meta.renamed([from, to], moves, asked, &outcome);
             outcome
         });
         answer!(reply, outcome, _ => reply.ok());

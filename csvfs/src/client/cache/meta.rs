@@ -23,6 +23,7 @@ use crate::client::inode::told::Asked;
 use csv_proto as proto;
 use csv_types::FileId;
 use parking_lot::Mutex;
+use rustix::io::Errno;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
@@ -429,8 +430,7 @@ impl MetaCache {
         let was_known = tables.drop_name(InDir { dir, name });
         match file {
             Some((file, _)) => tables.drop_attr(file),
-            // A file whose link count is another now may be known by another name.
-            None if !was_known => tables.drop_attrs(),
+            None if !was_known && reply.is_none_or(|reply| is_in_doubt(reply.errno)) => tables.drop_attrs(),
             None => {}
         }
         let Some(reply) = reply.filter(|reply| reply.errno == 0 && reply.lease && is_fresh) else { return };
@@ -443,20 +443,19 @@ impl MetaCache {
         tables.put_name(dir, bytes::Bytes::copy_from_slice(name), file.map(|(file, _)| file));
     }
 
-    /// This node has tried a rename. Link counts or change times of both files are others now; where it is not known which files
-    /// those are, no attributes are kept.
+    /// This node has tried a rename, which changes the link counts or change times of both files.
     ///
     /// `moves` has the names that the kernel is about to move, from and to: none after a failure, two for an exchange.
-    /// `leased` is a reply with a lease on both directories.
     pub(crate) fn renamed(
         &self,
         names: [InDir<'_>; 2],
         moves: &[[InDir<'_>; 2]],
-        leased: Option<(Asked, &proto::Reply)>,
+        asked: Asked,
+        outcome: &Result<proto::Reply, Errno>,
     ) {
         let (tables, now) = (&mut *self.tables.lock(), Instant::now());
-        let fresh =
-            leased.filter(|(asked, _)| names.iter().all(|at| tables.changes.none_since(*asked, at.dir)));
+        let is_fresh = names.iter().all(|at| tables.changes.none_since(asked, at.dir));
+        let fresh = outcome.as_ref().ok().filter(|reply| reply.lease && is_fresh);
         let files: Vec<Option<FileId>> = moves.iter().map(|[from, _]| tables.meant(*from)).collect();
         for ([from, to], file) in moves.iter().zip(files) {
             let is_leased =
@@ -467,10 +466,11 @@ impl MetaCache {
                 tables.saw(to.dir, bytes::Bytes::copy_from_slice(to.name), file);
             }
         }
-        if names.map(|at| tables.drop_name(at)).contains(&false) {
+        let is_in_doubt = outcome.as_ref().is_err_and(|errno| is_in_doubt(errno.raw_os_error()));
+        if names.map(|at| tables.drop_name(at)).contains(&false) && is_in_doubt {
             tables.drop_attrs();
         }
-        let dir_attrs = fresh.into_iter().flat_map(|(_, reply)| [reply.dir_attr, reply.new_dir_attr]);
+        let dir_attrs = fresh.into_iter().flat_map(|reply| [reply.dir_attr, reply.new_dir_attr]);
         for (at, attr) in names.iter().zip(dir_attrs).filter_map(|(at, attr)| Some((at, attr?))) {
             tables.put_attr(at.dir, attr);
         }
@@ -484,6 +484,12 @@ impl MetaCache {
         tables.drop_names();
         tables.seen.clear();
     }
+}
+
+/// May a call with this result have changed a file of which this node was not told? The coordinator revokes the leases on a removed or
+/// moved file ahead of its reply, from the caller too. These three errors refuse a call before its first change.
+fn is_in_doubt(errno: i32) -> bool {
+    !matches!(errno, 0 | libc::EEXIST | libc::ENOTEMPTY | libc::ENOENT)
 }
 
 impl Tables {
@@ -700,7 +706,14 @@ mod tests {
             |cache| cache.changed(file(7)),
             |cache| cache.named(cache.ask(), file(2), b"a", None, None),
             |cache| cache.named(cache.ask(), file(2), b"another link", None, None),
-            |cache| cache.renamed([b"a", b"b"].map(|name| InDir { dir: file(2), name }), &[], None),
+            |cache| {
+                cache.renamed(
+                    [b"a", b"b"].map(|name| InDir { dir: file(2), name }),
+                    &[],
+                    cache.ask(),
+                    &Err(Errno::IO),
+                )
+            },
             MetaCache::clear,
         ];
         for (number, way) in ways.into_iter().enumerate() {
@@ -772,7 +785,12 @@ mod tests {
         cache.learn_name(cache.ask(), file(2), &name("b"), None);
         assert!(matches!(cache.name(file(2), b"a"), Some(Known::File(_))));
         assert!(matches!(cache.name(file(2), b"b"), Some(Known::Absent)));
-        cache.renamed([b"a", b"b"].map(|name| InDir { dir: file(2), name }), &[], None);
+        cache.renamed(
+            [b"a", b"b"].map(|name| InDir { dir: file(2), name }),
+            &[],
+            cache.ask(),
+            &Err(Errno::IO),
+        );
         assert!(cache.name(file(2), b"a").is_none());
         assert!(cache.name(file(2), b"b").is_none());
         assert!(cache.attr(file(7)).is_none());
@@ -798,6 +816,20 @@ mod tests {
         cache.named(cache.ask(), file(2), b"a", Some(&refused), None);
         assert!(cache.name(file(2), b"a").is_none());
         assert_eq!(cache.tables.lock().names_len, 0);
+    }
+
+    #[test]
+    fn only_an_unknown_outcome_for_an_unknown_name_drops_other_files() {
+        let names = [b"a", b"b"].map(|name| InDir { dir: file(2), name });
+        for (errno, is_kept) in [(0, true), (libc::ENOTEMPTY, true), (libc::EIO, false)] {
+            let (cache, reply) = (MetaCache::default(), proto::Reply { errno, ..proto::Reply::default() });
+            cache.learn_attr(cache.ask(), file(7), &attr(7));
+            cache.named(cache.ask(), file(2), b"a", Some(&reply), None);
+            assert_eq!(cache.attr(file(7)).is_some(), is_kept, "removal with {errno}");
+            cache.learn_attr(cache.ask(), file(7), &attr(7));
+            cache.renamed(names, &[], cache.ask(), &crate::client::channel::check(reply));
+            assert_eq!(cache.attr(file(7)).is_some(), is_kept, "rename with {errno}");
+        }
     }
 
     #[test]
