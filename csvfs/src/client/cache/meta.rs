@@ -11,7 +11,7 @@
 //! Nothing is served from here when the session is not open or the lease is over: a node that may have been
 //! given up by the coordinator has not been told of changes.
 //!
-//! Bounded: when a table is full it is emptied, which costs calls but is never wrong.
+//! Bounded: a full table of names is emptied, and one of attributes loses its oldest quarter. That costs calls but is never wrong.
 //!
 //! Besides, without any lease, the last names that were looked up: the kernel looks up what it is going to remove or rename, and
 //! the call for that tells the coordinator which file is meant.
@@ -29,6 +29,8 @@ use std::time::{Duration, Instant};
 
 /// Files with attributes, at most.
 const ATTRS_MAX: usize = 65_536;
+/// From this size on, a file that has been read is evicted last, because its cached pages go with its attributes.
+const LARGE_BYTES: u64 = 1 << 20;
 /// Names, at most.
 const NAMES_MAX: usize = 65_536;
 /// Lookups without a lease that are remembered: some for each program that removes files now.
@@ -72,6 +74,10 @@ struct Leased {
     attr: proto::Attr,
     /// Differs from that of every entry from before the file's last change.
     generation: u64,
+    /// Counts up with each entry.
+    sequence: u64,
+    /// The kernel may have pages under this lease.
+    is_read: bool,
     /// Under which number the kernel was granted them last, and when.
     exposed: Option<(u64, Instant)>,
     /// The directory of the name along with which they were granted.
@@ -113,6 +119,7 @@ impl Changes {
 #[derive(Debug, Default)]
 struct Tables {
     attrs: HashMap<FileId, Leased>,
+    last_sequence: u64,
     names: HashMap<FileId, Names>,
     names_len: usize,
     /// Directory, name, file; the newest last.
@@ -189,7 +196,10 @@ impl MetaCache {
 
     /// Names the lease on a file. No node has changed the file while this stays the same.
     pub(crate) fn generation(&self, file: FileId) -> Option<u64> {
-        self.tables.lock().attrs.get(&file).map(|leased| leased.generation)
+        let mut tables = self.tables.lock();
+        let leased = tables.attrs.get_mut(&file)?;
+        leased.is_read = true;
+        Some(leased.generation)
     }
 
     /// Attributes that the kernel may keep for its inode `nodeid`. They are only for answers about an inode that it has already: one
@@ -516,11 +526,14 @@ impl Tables {
 
     fn put_attr(&mut self, file: FileId, attr: proto::Attr) -> &mut Leased {
         if self.attrs.len() >= ATTRS_MAX {
-            self.drop_attrs();
+            self.evict_attrs();
         }
+        self.last_sequence += 1;
         let first = Leased {
             attr,
             generation: self.changes.now,
+            sequence: self.last_sequence,
+            is_read: false,
             exposed: None,
             exposed_in: None,
             is_new: false,
@@ -540,9 +553,21 @@ impl Tables {
     }
 
     fn drop_attrs(&mut self) {
-        self.changes.note_all();
         self.listings = Listings::default();
-        for leased in std::mem::take(&mut self.attrs).into_values() {
+        self.drop_attrs_where(|_| true);
+    }
+
+    fn evict_attrs(&mut self) {
+        let rank = |leased: &Leased| (leased.is_read && leased.attr.size >= LARGE_BYTES, leased.sequence);
+        let mut ranks = Vec::from_iter(self.attrs.values().map(rank));
+        let last = *ranks.select_nth_unstable(ATTRS_MAX / 4).1;
+        self.drop_attrs_where(|leased| rank(leased) <= last);
+    }
+
+    fn drop_attrs_where(&mut self, is_dropped: impl Fn(&Leased) -> bool) {
+        self.changes.note_all();
+        for (file, leased) in Vec::from_iter(self.attrs.extract_if(|_, leased| is_dropped(leased))) {
+            self.listings.forget(file);
             if leased.exposed.is_some_and(|(_, at)| at.elapsed() < FORGOTTEN) {
                 self.take_back(&leased);
             }
@@ -830,6 +855,18 @@ mod tests {
             cache.renamed(names, &[], cache.ask(), &crate::client::channel::check(reply));
             assert_eq!(cache.attr(file(7)).is_some(), is_kept, "rename with {errno}");
         }
+    }
+
+    #[test]
+    fn a_walk_of_any_length_leaves_a_large_file_its_lease() {
+        let cache = MetaCache::default();
+        let large = |ino| proto::Attr { size: LARGE_BYTES, ..attr(ino) };
+        cache.learn_attr(cache.ask(), file(7), &large(7));
+        let (lease, end) = (cache.generation(file(7)), 2 * ATTRS_MAX as u64);
+        (8..=end).for_each(|ino| cache.learn_attr(cache.ask(), file(ino), &large(ino)));
+        assert_eq!(cache.generation(file(7)), lease);
+        assert!(cache.attr(file(8)).is_none() && cache.attr(file(end - ATTRS_MAX as u64 / 2)).is_some());
+        assert!(cache.tables.lock().attrs.len() <= ATTRS_MAX);
     }
 
     #[test]
