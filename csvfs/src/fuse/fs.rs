@@ -286,9 +286,12 @@ impl Filesystem for CsvFs {
     }
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
-        let outcome = self.file(ino).and_then(|file| {
-            match self.call(request, Op::Readlink(proto::ReadLink { file: Some(file.into()) }))? {
-                Some(Body::Data(data)) => Ok(data.data),
+        let outcome = self.inode(ino).and_then(|inode| {
+            if let Some(known) = inode.link_target.get() {
+                return Ok(known.clone());
+            }
+            match self.call(request, Op::Readlink(proto::ReadLink { file: Some(inode.file.into()) }))? {
+                Some(Body::Data(data)) => Ok(inode.link_target.get_or_init(|| data.data[..].into()).clone()),
                 Some(_) | None => Err(Errno::PROTO),
             }
         });

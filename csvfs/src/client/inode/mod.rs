@@ -34,8 +34,8 @@ use csv_types::{Epoch, FileId};
 use parking_lot::{Condvar, Mutex, RwLock};
 use rustix::io::Errno;
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// FUSE node number of the volume's root.
@@ -62,6 +62,8 @@ pub(crate) struct Inode {
     name: Mutex<Option<Name>>,
     /// Of a directory: what was shown last. One that is removed while somebody has it open keeps that.
     pub(crate) last_shown: Mutex<Option<Box<proto::Attr>>>,
+    /// Of a symbolic link, which cannot change while the file exists.
+    pub(crate) link_target: OnceLock<Box<[u8]>>,
     /// Layout and what belongs to it.
     pub(crate) io: Mutex<FileIo>,
     /// Signalled when an I/O under a layout ends.
@@ -492,6 +494,7 @@ impl Inode {
             is_unflushed: AtomicBool::new(false),
             name: Mutex::default(),
             last_shown: Mutex::default(),
+            link_target: OnceLock::new(),
             setid: AtomicBool::new(false),
             locked: AtomicBool::new(false),
             seen_handover: Mutex::default(),
