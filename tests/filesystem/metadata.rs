@@ -127,9 +127,12 @@ fn calls_are_saved(lab: &Lab) -> anyhow::Result<()> {
     // As an image whose guest comes from another node.
     lab.sh("n2", &format!("dd if=/dev/zero of={MOUNT}/moved bs=1M count=16"))?;
     lab.sh("n2", &format!("mkdir {MOUNT}/many && cd {MOUNT}/many && touch $(seq 2000)"))?;
+    lab.sh("n2", &format!("cd {MOUNT} && cp -r many found && mkdir walked && cd walked && for d in $(seq 20); do mkdir $d && (cd $d && touch $(seq 20)); done"))?;
     for (script, needed) in [
-        // The files of the first page are asked for one by one.
-        ("[ $(ls -l ../many | wc -l) = 2001 ]", 300),
+        ("[ $(ls -l ../many | wc -l) = 2001 ]", 30),
+        // These read a whole directory before they look at its files.
+        ("du -s ../walked", 20 * 7),
+        ("[ $(find ../found -size 0 | wc -l) = 2000 ]", 30),
         ("for i in $(seq 20); do [ $(ls -l ../many | wc -l) = 2001 ] || exit; done", 0),
         ("for i in $(seq 200); do : >$i; done", 2 * 200),
         // Each directory is made and listed, and each file is made and closed.
@@ -153,7 +156,7 @@ fn calls_are_saved(lab: &Lab) -> anyhow::Result<()> {
         lab.sh("n2", &format!("cd {MOUNT}/many && {script}"))?;
         let calls = calls(lab, &format!("[ $(ls -l ../many | grep -c ^{mode}) = 2001 ]"))?;
         println!("metadata: {calls} calls for a listing after {script}");
-        ensure!(calls <= 300 + BESIDES, "{calls} calls for a listing after {script}");
+        ensure!(calls <= 30 + BESIDES, "{calls} calls for a listing after {script}");
     }
     Ok(())
 }

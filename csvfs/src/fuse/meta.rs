@@ -39,7 +39,7 @@ use std::time::{Duration, Instant};
 pub(super) const NOT_KEPT: Duration = Duration::ZERO;
 /// Bytes of directory entries asked for at once.
 const READDIR_BYTES: u32 = 64 << 10;
-/// The first page comes without attributes, so `ls -l` asks for each of its files.
+/// The first page comes without attributes, which a program may not want.
 const FIRST_PAGE_BYTES: u32 = 4096;
 /// An answer has no more entries of a directory, since file data waits while it is put together.
 const ENTRIES_MAX: usize = 256;
@@ -286,11 +286,16 @@ impl Meta {
                 }
                 Some(Known::Absent) => return Err(Errno::NOENT),
                 // A call that was given up may still make a name behind the listing's back.
-                None if !self.client.chan.has_cancelled() && known.wants_listing(dir) => {
-                    self.list_first(dir, *header, body.to_vec());
-                    return Ok(());
+                None if self.client.chan.has_cancelled() => {}
+                None => {
+                    let whole = known.wants_listing(dir).then_some((0, READDIR_BYTES, false));
+                    let ahead = || known.missed(dir, name).map(|(cookie, bytes)| (cookie, bytes, true));
+                    if let Some((cookie, max_bytes, plus)) = whole.or_else(ahead) {
+                        let op = proto::ReadDir { dir: Some(dir.into()), cookie, max_bytes, plus };
+                        self.list_first(dir, op, *header, body.to_vec());
+                        return Ok(());
+                    }
                 }
-                None => {}
             }
         }
         let (meta, header, asked) = (self.clone(), *header, known.ask());
@@ -333,14 +338,23 @@ impl Meta {
         Ok((inode, attr))
     }
 
-    /// Learns which names a directory has, and then takes the request again.
-    fn list_first(&self, dir: FileId, header: InHeader, body: Vec<u8>) {
-        let (meta, asked) = (self.clone(), self.client.meta.ask());
-        let op = proto::ReadDir { dir: Some(dir.into()), cookie: 0, max_bytes: READDIR_BYTES, plus: false };
+    fn learn_files(&self, asked: Asked, dir: FileId, page: &proto::DirPage) {
+        self.client.meta.learn_files(asked, dir, page, |file| match self.client.inodes.by_file(file) {
+            None => InKernel::Unknown,
+            Some(inode) if knows_better(&inode) => InKernel::Written,
+            Some(_) => InKernel::Known,
+        });
+    }
+
+    /// Learns which names a directory has, or the attributes of some, and then takes the request again.
+    fn list_first(&self, dir: FileId, op: proto::ReadDir, header: InHeader, body: Vec<u8>) {
+        let (meta, asked, plus) = (self.clone(), self.client.meta.ask(), op.plus);
         let done = move |outcome: Result<proto::Reply, Errno>| match outcome {
             Ok(reply) => {
-                if let (true, Some(Body::Dir(page))) = (reply.lease, &reply.body) {
-                    meta.client.meta.learn_listing(asked, dir, page);
+                match reply.body.as_ref().filter(|_| reply.lease) {
+                    Some(Body::Dir(page)) if plus => meta.learn_files(asked, dir, page),
+                    Some(Body::Dir(page)) => meta.client.meta.learn_listing(asked, dir, page),
+                    Some(_) | None => {}
                 }
                 meta.take(&header, &body);
             }
@@ -363,7 +377,7 @@ impl Meta {
             return Ok(());
         }
         // Behind the first page the kernel asks in this way only if somebody has looked at files there.
-        let plus = cookie != 0 && (header.opcode == abi::READDIRPLUS || client.meta.is_looked_at(dir));
+        let plus = cookie != 0 && header.opcode == abi::READDIRPLUS;
         let max_bytes = room.min(if cookie == 0 { FIRST_PAGE_BYTES } else { READDIR_BYTES });
         let op = proto::ReadDir { dir: Some(dir.into()), cookie, max_bytes, plus };
         let (asked, header) = (client.meta.ask(), *header);
@@ -373,12 +387,8 @@ impl Meta {
                 check(outcome?).map_err(|errno| if errno == Errno::STALE { Errno::NOENT } else { errno })?;
             let Some(Body::Dir(page)) = reply.body else { return Err(Errno::PROTO) };
             if reply.lease && is_sure {
-                let in_kernel = |file| match meta.client.inodes.by_file(file) {
-                    None => InKernel::Unknown,
-                    Some(inode) if knows_better(&inode) => InKernel::Written,
-                    Some(_) => InKernel::Known,
-                };
-                meta.client.meta.learn_page(asked, (dir, cookie), &page, in_kernel);
+                meta.learn_files(asked, dir, &page);
+                meta.client.meta.learn_page(asked, dir, cookie, &page);
             }
             Ok(meta.dirents(&header, dir, &page.entries, room))
         });

@@ -37,8 +37,6 @@ const NAMES_MAX: usize = 65_536;
 const SEEN_MAX: usize = 64;
 /// After so many questions in vain a directory is listed: the kernel looks up every name before it creates it.
 const IN_VAIN_MAX: u32 = 3;
-/// A program that has asked for so many files of a listing is going to look at the others too.
-const LOOKED_AT_MIN: u32 = 8;
 /// Files whose last change is remembered, at most; then all files count as changed.
 const CHANGED_MAX: usize = 4096;
 
@@ -58,8 +56,6 @@ struct Names {
     may_exist: Option<HashSet<bytes::Bytes>>,
     /// So often the coordinator was asked for a name that does not exist.
     asked_in_vain: u32,
-    /// So often it was asked for one that exists, since the first page of the directory was read.
-    looked_at: u32,
     is_listing_asked: bool,
 }
 
@@ -277,12 +273,19 @@ impl MetaCache {
         self.tables.lock().listings.get(dir, cookie, entries_max)
     }
 
-    /// The page of a directory that begins behind `cookie` arrived under a lease. `in_kernel` tells what
-    /// becomes of the attributes in it.
-    pub(crate) fn learn_page(
+    /// The page of a directory that begins behind `cookie` arrived under a lease, for a program that reads it.
+    pub(crate) fn learn_page(&self, asked: Asked, dir: FileId, cookie: u64, page: &proto::DirPage) {
+        let mut tables = self.tables.lock();
+        if tables.changes.none_since(asked, dir) {
+            tables.listings.put(dir, cookie, page);
+        }
+    }
+
+    /// Keeps the files that have attributes in such a page. `in_kernel` tells what becomes of those.
+    pub(crate) fn learn_files(
         &self,
         asked: Asked,
-        (dir, cookie): (FileId, u64),
+        dir: FileId,
         page: &proto::DirPage,
         in_kernel: impl Fn(FileId) -> InKernel,
     ) {
@@ -301,13 +304,6 @@ impl MetaCache {
             {
                 tables.put_attr(file, *attr).is_news = in_kernel == InKernel::Known;
             }
-        }
-        let mut tables = self.tables.lock();
-        if tables.changes.none_since(asked, dir) {
-            tables.listings.put(dir, cookie, page);
-        }
-        if let Some(names) = tables.names.get_mut(&dir).filter(|_| cookie == 0) {
-            names.looked_at = 0;
         }
     }
 
@@ -359,8 +355,7 @@ impl MetaCache {
         if tables.changes.none_since(asked, dir) {
             tables.put_name(dir, name.clone(), found.map(|(file, _)| file));
             let names = tables.names.entry(dir).or_default();
-            let count = if found.is_some() { &mut names.looked_at } else { &mut names.asked_in_vain };
-            *count = count.saturating_add(1);
+            names.asked_in_vain = names.asked_in_vain.saturating_add(found.is_none().into());
         } else if let Some((file, _)) = found {
             tables.saw(dir, name.clone(), file);
         }
@@ -376,10 +371,9 @@ impl MetaCache {
         names.is_some_and(|names| !std::mem::replace(&mut names.is_listing_asked, true))
     }
 
-    /// Should the next page of a directory come with attributes? The kernel asks for that only while the
-    /// files are new to it.
-    pub(crate) fn is_looked_at(&self, dir: FileId) -> bool {
-        self.tables.lock().names.get(&dir).is_some_and(|names| names.looked_at >= LOOKED_AT_MIN)
+    /// As [`Listings::missed`].
+    pub(crate) fn missed(&self, dir: FileId, name: &[u8]) -> Option<(u64, u32)> {
+        self.tables.lock().listings.missed(dir, name)
     }
 
     /// The first page of a directory arrived under a lease.
@@ -777,7 +771,7 @@ mod tests {
         let asked = cache.ask();
         cache.invalidate(file(9), false);
         let page = proto::DirPage { entries: entries.map(entry).into(), end: true };
-        cache.learn_page(asked, (dir, 0), &page, |file| match file.ino {
+        cache.learn_files(asked, dir, &page, |file| match file.ino {
             5 => InKernel::Unknown,
             8 => InKernel::Written,
             _ => InKernel::Known,
@@ -787,19 +781,6 @@ mod tests {
         let is_exposed = [5, 6, 7].map(|ino| cache.expose_attr(file(ino), ino).is_some());
         assert_eq!(is_exposed, [true, true, false]);
         assert!(cache.take_news(file(7)).is_some() && cache.expose_attr(file(7), 7).is_some());
-    }
-
-    #[test]
-    fn a_listing_gets_attributes_only_when_its_own_files_are_looked_at() {
-        let (cache, dir) = (MetaCache::default(), file(2));
-        for _ in 0..LOOKED_AT_MIN {
-            assert!(!cache.is_looked_at(dir));
-            cache.learn_name(cache.ask(), dir, &name("a"), Some((file(7), &attr(7))));
-        }
-        for (cookie, is_looked_at) in [(10, true), (0, false)] {
-            cache.learn_page(cache.ask(), (dir, cookie), &proto::DirPage::default(), |_| InKernel::Unknown);
-            assert_eq!(cache.is_looked_at(dir), is_looked_at);
-        }
     }
 
     #[test]
