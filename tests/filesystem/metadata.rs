@@ -51,7 +51,17 @@ struct Case {
     change: &'static str,
 }
 
-const CASES: [Case; 27] = [
+const CASES: [Case; 29] = [
+    Case {
+        first: "setfattr -n user.a -v 1 f",
+        holds: "getfattr -n user.a f | grep 1",
+        change: "setfattr -n user.a -v 2 f",
+    },
+    Case {
+        first: "setfattr -n user.a -v 1 d",
+        holds: "getfattr -n user.a d 2>&1",
+        change: "setfattr -x user.a d",
+    },
     Case { first: "ln -s f l", holds: "[ l -ef f ]", change: "rm l && ln -s d/f l" },
     Case { first: "ln f g && mv g h", holds: "[ $(stat -c %h f) = 2 ]", change: "mv h i && rm i" },
     Case { first: "ln f g", holds: "[ $(stat -c %h f) = 2 ]", change: "mv g h && mv d/f i && mv i h" },
@@ -141,6 +151,7 @@ fn calls_are_saved(lab: &Lab) -> anyhow::Result<()> {
         ("for i in $(seq 100); do echo a >w$i && [ -s w$i ] || exit; done", 3 * 100),
         ("cat w*", 3 * 100),
         ("ls -l && ls -l", 0),
+        ("setfattr -n user.a -v 1 w1 && getfattr -n user.a $(yes w1 | head -n 200)", 0),
         ("ln -s w1 link && for i in $(seq 200); do [ -s link ] || exit; done", 0),
         ("dd if=/dev/zero of=small bs=4k count=75", 0),
         ("dd if=/dev/zero of=image bs=1M count=1 conv=fsync", 0),

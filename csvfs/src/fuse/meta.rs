@@ -561,11 +561,22 @@ impl Meta {
         if known.is_some_and(|attr| attr.lacks_xattr(get.name)) {
             return Err(missing);
         }
-        let room = get.room;
-        let op =
-            proto::GetXattr { file: Some(inode.file.into()), name: bytes::Bytes::copy_from_slice(get.name) };
-        self.call(caller(header, 0), Op::Getxattr(op), move |_, outcome| {
-            xattr_out(room, outcome?).map_err(|errno| if errno == Errno::NODATA { missing } else { errno })
+        let (room, file, asked) = (get.room, inode.file, self.client.meta.ask());
+        // Others, such as a file capability, can change as a side effect of a write or a chmod.
+        let is_plain = get.name.starts_with(b"user.") || get.name == b"security.NTACL";
+        let is_kept = is_plain && self.client.attrs.known_attr(&inode).is_some();
+        if let Some(value) = self.client.meta.xattr(file, get.name).filter(|_| is_kept) {
+            self.device.reply(header.unique, &get.answer(&value).ok_or(Errno::RANGE)?);
+            return Ok(());
+        }
+        let name = bytes::Bytes::copy_from_slice(get.name);
+        let op = proto::GetXattr { file: Some(file.into()), name: name.clone() };
+        self.call(caller(header, 0), Op::Getxattr(op), move |meta, outcome| {
+            let reply = outcome?;
+            if let (true, Some(Body::Data(value))) = (is_kept, &reply.body) {
+                meta.client.meta.learn_xattr(asked, file, &name, &value.data);
+            }
+            xattr_out(room, reply).map_err(|errno| if errno == Errno::NODATA { missing } else { errno })
         });
         Ok(())
     }

@@ -31,6 +31,9 @@ use std::time::{Duration, Instant};
 const ATTRS_MAX: usize = 65_536;
 /// From this size on, a file that has been read is evicted last, because its cached pages go with its attributes.
 const LARGE_BYTES: u64 = 1 << 20;
+/// Names and values of one file's extended attributes that are kept, in bytes and in number.
+const XATTR_BYTES_MAX: usize = 1024;
+const XATTRS_MAX: usize = 8;
 /// Names, at most.
 const NAMES_MAX: usize = 65_536;
 /// Lookups without a lease that are remembered: some for each program that removes files now.
@@ -70,6 +73,8 @@ struct Leased {
     attr: proto::Attr,
     /// Differs from that of every entry from before the file's last change.
     generation: u64,
+    /// Extended attributes that were read under this lease.
+    xattrs: Vec<[Box<[u8]>; 2]>,
     /// Counts up with each entry.
     sequence: u64,
     /// The kernel may have pages under this lease.
@@ -196,6 +201,27 @@ impl MetaCache {
         let leased = tables.attrs.get_mut(&file)?;
         leased.is_read = true;
         Some(leased.generation)
+    }
+
+    pub(crate) fn xattr(&self, file: FileId, name: &[u8]) -> Option<Box<[u8]>> {
+        let tables = self.tables.lock();
+        tables
+            .attrs
+            .get(&file)?
+            .xattrs
+            .iter()
+            .find(|[known, _]| **known == *name)
+            .map(|[_, value]| value.clone())
+    }
+
+    /// The file must have been leased since before `asked`, because the reply itself carries no lease.
+    pub(crate) fn learn_xattr(&self, asked: Asked, file: FileId, name: &[u8], value: &[u8]) {
+        let tables = &mut *self.tables.lock();
+        let Some(Leased { xattrs, .. }) = tables.attrs.get_mut(&file) else { return };
+        let bytes = xattrs.iter().flatten().map(|part| part.len()).sum::<usize>() + name.len() + value.len();
+        if tables.changes.none_since(asked, file) && bytes <= XATTR_BYTES_MAX && xattrs.len() < XATTRS_MAX {
+            xattrs.push([name.into(), value.into()]);
+        }
     }
 
     /// Attributes that the kernel may keep for its inode `nodeid`. They are only for answers about an inode that it has already: one
@@ -526,6 +552,7 @@ impl Tables {
         let first = Leased {
             attr,
             generation: self.changes.now,
+            xattrs: Vec::new(),
             sequence: self.last_sequence,
             is_read: false,
             exposed: None,
@@ -848,6 +875,20 @@ mod tests {
         assert_eq!(cache.generation(file(7)), lease);
         assert!(cache.attr(file(8)).is_none() && cache.attr(file(end - ATTRS_MAX as u64 / 2)).is_some());
         assert!(cache.tables.lock().attrs.len() <= ATTRS_MAX);
+    }
+
+    #[test]
+    fn an_extended_attribute_is_kept_within_one_lease_and_a_bound() {
+        let cache = MetaCache::default();
+        let asked = cache.ask();
+        cache.learn_attr(asked, file(7), &attr(7));
+        cache.learn_xattr(asked, file(7), b"a", b"1");
+        cache.learn_xattr(asked, file(7), b"b", &[0; XATTR_BYTES_MAX]);
+        assert_eq!([b"a", b"b"].map(|name| cache.xattr(file(7), name)), [Some(b"1"[..].into()), None]);
+        cache.invalidate(file(7), false);
+        cache.learn_attr(cache.ask(), file(7), &attr(7));
+        cache.learn_xattr(asked, file(7), b"a", b"1");
+        assert_eq!(cache.xattr(file(7), b"a"), None);
     }
 
     #[test]
