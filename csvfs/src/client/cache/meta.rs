@@ -494,6 +494,8 @@ impl MetaCache {
             // The kernel may use the new name without asking for it.
             if let Some(file) = file {
                 tables.saw(to.dir, bytes::Bytes::copy_from_slice(to.name), file);
+                // A directory's listing has `..`, and may be leased without its attributes.
+                tables.drop_attr(file);
             }
         }
         let is_in_doubt = outcome.as_ref().is_err_and(|errno| is_in_doubt(errno.raw_os_error()));
