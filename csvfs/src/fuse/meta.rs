@@ -377,7 +377,7 @@ impl Meta {
             return Ok(());
         }
         // Behind the first page the kernel asks in this way only if somebody has looked at files there.
-        let plus = cookie != 0 && header.opcode == abi::READDIRPLUS;
+        let plus = cookie != 0 && (header.opcode == abi::READDIRPLUS || client.meta.is_looked_at(dir));
         let max_bytes = room.min(if cookie == 0 { FIRST_PAGE_BYTES } else { READDIR_BYTES });
         let op = proto::ReadDir { dir: Some(dir.into()), cookie, max_bytes, plus };
         let (asked, header) = (client.meta.ask(), *header);

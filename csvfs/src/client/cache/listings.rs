@@ -7,8 +7,6 @@ use std::collections::HashMap;
 
 /// With so many entries all are forgotten.
 const ENTRIES_MAX: usize = 65_536;
-/// After so many lookups by call among the listed files, a program is expected to look at the following ones too.
-const MISSES_MIN: u32 = 3;
 /// The bounds of a page of attributes. Each is twice as large as the one before, so that little is fetched in vain.
 const AHEAD_BYTES_MIN: usize = 4 << 10;
 const AHEAD_BYTES_MAX: usize = 64 << 10;
@@ -21,7 +19,6 @@ struct Listing {
     next: HashMap<u64, Option<DirEntry>>,
     /// The regular files that a program has been shown and whose attributes have not been requested since, with the cookie before each.
     unfetched: HashMap<Bytes, u64>,
-    misses: u32,
     ahead_bytes: usize,
 }
 
@@ -33,7 +30,7 @@ impl Listing {
 
     fn show(&mut self, cookie: u64, entries_max: usize) -> Vec<DirEntry> {
         if cookie == 0 {
-            (self.misses, self.ahead_bytes) = (0, 0);
+            self.ahead_bytes = 0;
         }
         let entries = Vec::from_iter(self.behind(cookie).take(entries_max).cloned());
         let cookies = std::iter::once(cookie).chain(entries.iter().map(|entry| entry.cookie));
@@ -82,26 +79,28 @@ impl Listings {
     }
 
     /// A lookup of this name needs a call. Returns the cookie and size of a page that should be read with attributes instead.
-    pub(super) fn missed(&mut self, dir: FileId, name: &[u8]) -> Option<(u64, u32)> {
+    pub(super) fn missed(
+        &mut self,
+        dir: FileId,
+        name: &[u8],
+        is_cached: impl Fn(&[u8]) -> bool,
+    ) -> Option<(u64, u32)> {
         let listing = self.dirs.get_mut(&dir)?;
         let cookie = listing.unfetched.remove(name)?;
-        listing.misses += 1;
-        if listing.misses < MISSES_MIN {
-            return None;
-        }
-        listing.ahead_bytes = (2 * listing.ahead_bytes).clamp(AHEAD_BYTES_MIN, AHEAD_BYTES_MAX);
-        let (mut unfetched, mut bytes) = (std::mem::take(&mut listing.unfetched), 0);
-        for entry in listing.behind(cookie) {
+        let bytes_max = (2 * listing.ahead_bytes).clamp(AHEAD_BYTES_MIN, AHEAD_BYTES_MAX);
+        let (mut unfetched, mut bytes, mut others) =
+            (std::mem::take(&mut listing.unfetched), ENTRY_BYTES + name.len(), 0);
+        for entry in listing.behind(cookie).skip(1) {
             let more = bytes + ENTRY_BYTES + entry.name.len();
-            if more > listing.ahead_bytes
-                || bytes > 0 && is_regular(entry) && unfetched.remove(&entry.name).is_none()
+            if more > bytes_max
+                || is_regular(entry) && (is_cached(&entry.name) || unfetched.remove(&entry.name).is_none())
             {
                 break;
             }
-            bytes = more;
+            (bytes, others) = (more, others + usize::from(is_regular(entry)));
         }
-        listing.unfetched = unfetched;
-        Some((cookie, u32::try_from(bytes).ok()?))
+        (listing.unfetched, listing.ahead_bytes) = (unfetched, bytes);
+        Some((cookie, u32::try_from(bytes).ok()?)).filter(|_| others > 0)
     }
 
     pub(super) fn forget(&mut self, dir: FileId) {
@@ -163,11 +162,14 @@ mod tests {
                     continue;
                 }
                 calls += 1;
-                let (before, bytes) = listings.missed(DIR, &name(cookie)).unwrap_or((cookie - 1, 40));
+                let (before, bytes) =
+                    listings.missed(DIR, &name(cookie), |_| false).unwrap_or((cookie - 1, 40));
                 assert_eq!(before, cookie - 1);
                 assert!((cookie..cookie + u64::from(bytes) / 40).all(|fetched| known.insert(fetched)));
             }
             assert!(calls < calls_max, "{calls} calls with a stride of {stride}");
+            listings.get(DIR, 0, 10);
+            assert_eq!(listings.missed(DIR, &name(1), |_| true), None, "the following files are cached");
         }
     }
 

@@ -40,6 +40,9 @@ const NAMES_MAX: usize = 65_536;
 const SEEN_MAX: usize = 64;
 /// After so many questions in vain a directory is listed: the kernel looks up every name before it creates it.
 const IN_VAIN_MAX: u32 = 3;
+/// A program that has asked for so many files of a listing is going to look at the next ones too, and then at those of later pages.
+const LOOKED_AHEAD_MIN: u32 = 2;
+const LOOKED_AT_MIN: u32 = 8;
 /// Files whose last change is remembered, at most; then all files count as changed.
 const CHANGED_MAX: usize = 4096;
 
@@ -59,6 +62,8 @@ struct Names {
     may_exist: Option<HashSet<bytes::Bytes>>,
     /// So often the coordinator was asked for a name that does not exist.
     asked_in_vain: u32,
+    /// So often it was asked for one that exists, since the first page of the directory was read.
+    looked_at: u32,
     is_listing_asked: bool,
 }
 
@@ -305,6 +310,9 @@ impl MetaCache {
         if tables.changes.none_since(asked, dir) {
             tables.listings.put(dir, cookie, page);
         }
+        if let Some(names) = tables.names.get_mut(&dir).filter(|_| cookie == 0) {
+            names.looked_at = 0;
+        }
     }
 
     /// Keeps the files that have attributes in such a page. `in_kernel` tells what becomes of those.
@@ -381,7 +389,8 @@ impl MetaCache {
         if tables.changes.none_since(asked, dir) {
             tables.put_name(dir, name.clone(), found.map(|(file, _)| file));
             let names = tables.names.entry(dir).or_default();
-            names.asked_in_vain = names.asked_in_vain.saturating_add(found.is_none().into());
+            let count = if found.is_some() { &mut names.looked_at } else { &mut names.asked_in_vain };
+            *count = count.saturating_add(1);
         } else if let Some((file, _)) = found {
             tables.saw(dir, name.clone(), file);
         }
@@ -399,7 +408,17 @@ impl MetaCache {
 
     /// As [`Listings::missed`].
     pub(crate) fn missed(&self, dir: FileId, name: &[u8]) -> Option<(u64, u32)> {
-        self.tables.lock().listings.missed(dir, name)
+        let Tables { listings, names, attrs, .. } = &mut *self.tables.lock();
+        let names = names.get(&dir).filter(|names| names.looked_at >= LOOKED_AHEAD_MIN)?;
+        let is_cached =
+            |name: &[u8]| matches!(names.known.get(name), Some(Some(file)) if attrs.contains_key(file));
+        listings.missed(dir, name, is_cached)
+    }
+
+    /// Should the next page of a directory come with attributes? The kernel asks for that only while the
+    /// files are new to it.
+    pub(crate) fn is_looked_at(&self, dir: FileId) -> bool {
+        self.tables.lock().names.get(&dir).is_some_and(|names| names.looked_at >= LOOKED_AT_MIN)
     }
 
     /// The first page of a directory arrived under a lease.
@@ -810,6 +829,19 @@ mod tests {
         let is_exposed = [5, 6, 7].map(|ino| cache.expose_attr(file(ino), ino).is_some());
         assert_eq!(is_exposed, [true, true, false]);
         assert!(cache.take_news(file(7)).is_some() && cache.expose_attr(file(7), 7).is_some());
+    }
+
+    #[test]
+    fn a_listing_gets_attributes_only_when_its_own_files_are_looked_at() {
+        let (cache, dir) = (MetaCache::default(), file(2));
+        for _ in 0..LOOKED_AT_MIN {
+            assert!(!cache.is_looked_at(dir));
+            cache.learn_name(cache.ask(), dir, &name("a"), Some((file(7), &attr(7))));
+        }
+        for (cookie, is_looked_at) in [(10, true), (0, false)] {
+            cache.learn_page(cache.ask(), dir, cookie, &proto::DirPage::default());
+            assert_eq!(cache.is_looked_at(dir), is_looked_at);
+        }
     }
 
     #[test]
