@@ -51,6 +51,7 @@ pub struct RosterVm {
 #[serde(default)]
 pub struct TakenVms {
     /// For each VM that has failed over to this cluster since, by its ID, how often it had failed over then.
+    #[schema(required = true)]
     pub site_failovers: BTreeMap<String, u32>,
     /// The IDs of those that were removed here.
     pub removed: Vec<String>,
