@@ -285,7 +285,8 @@ pub(crate) fn drive<K: Kind>(task: &Running, is_adopted: bool) {
         task.effects.record();
     }
     let steps = Vec::from_iter(K::STEPS.iter().map(|step| step.rule));
-    let mut driver = Driver { task, steps, event: is_adopted.then_some(Event::Adopted), attempted: None };
+    let mut driver =
+        Driver { task, steps, event: is_adopted.then_some(Event::Adopted), attempted: None, has_run: false };
     while let Some(record) = task.reload() {
         driver.advance::<K>(&record);
     }
@@ -296,14 +297,15 @@ struct Driver<'a> {
     steps: Vec<Rule>,
     /// What has happened at the recorded step, if it is not to be run now.
     event: Option<Event>,
-    /// When the recorded step was first run, unless that is yet to come.
+    /// When the recorded step was first run or held up, unless that is yet to come.
     attempted: Option<Instant>,
+    has_run: bool,
 }
 
 impl Driver<'_> {
     fn advance<K: Kind>(&mut self, record: &Operation) {
         let task = self.task;
-        task.start_step(record, self.attempted.is_some());
+        task.start_step(record, self.has_run);
         let known = steps::rule(&self.steps, &record.stage.step)
             .zip(serde_json::from_str::<K>(&record.stage.state).ok());
         let Some((rule, mut kind)) = known else {
@@ -313,6 +315,7 @@ impl Driver<'_> {
             return self.retry(record, &problem);
         }
         self.attempted.get_or_insert_with(Instant::now);
+        self.has_run = true;
         let event = self.event.take().unwrap_or_else(|| run(task, &mut kind, rule));
         // The step may have amended the record.
         let record = &Operation { turn: task.turn(), ..record.clone() };
@@ -345,7 +348,7 @@ impl Driver<'_> {
             }
         };
         match committed {
-            Ok(()) => self.attempted = None,
+            Ok(()) => (self.attempted, self.has_run) = (None, false),
             Err(problem) => {
                 self.event = Some(Event::Refused(problem));
                 std::thread::sleep(crate::LOOK_EVERY / 4);

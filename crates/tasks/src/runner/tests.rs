@@ -19,7 +19,9 @@ fn work(task: &Running, name: &str) -> Result<Flow> {
         task.check_wanted()?;
         std::thread::yield_now();
     }
-    if task.property("fail").as_deref() == Some(name) {
+    if task.property("fail").as_deref() == Some(name)
+        || task.property("once").is_some() && task.is_repetition()
+    {
         return Err(Problem::conflict(format!("{name} has failed")));
     }
     task.commit_with([Command::GroupAdd { name: name.into(), policy: Default::default() }]);
@@ -154,12 +156,16 @@ fn a_task_waits_while_a_record_is_damaged() {
     let kinds = vec![crate::config::backup_state::TARGETS.kind()];
     *leader.ledger().records.lock() = csv_cluster::db::record::RecordCheck::new(kinds);
     set(&leader, "backup-targets", "{");
+    set(&leader, "once", "");
     let id = start(&leader);
     while leader.bed.lock().db.operations.running[&id].stage.obstacle.is_none() {
         std::thread::yield_now();
     }
     assert!(groups(&leader).is_empty());
     set(&leader, "backup-targets", "[]");
+    while leader.bed.lock().db.operations.running.contains_key(&id) {
+        std::thread::yield_now();
+    }
     assert_eq!(leader.ended(&id).state, TaskState::Done);
 }
 
