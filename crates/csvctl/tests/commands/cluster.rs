@@ -41,7 +41,7 @@ fn remove_and_delete_are_the_same() {
 fn each_kind_of_damaged_record_raises_an_alert_and_refuses_changes() {
     let cluster = Cluster::new();
     let kinds = csv_api_server::records::kinds();
-    let mut keys = Vec::from_iter(kinds.iter().map(|kind| kind.pattern.replace('*', "a/b")));
+    let mut keys = Vec::from_iter(kinds.iter().map(|kind| kind.pattern.replace('*', "a.b")));
     cluster
         .node
         .change(|bed| bed.db.properties.extend(keys.iter().map(|key| (key.clone(), "{secret".into()))));
