@@ -64,7 +64,7 @@ record() {
             [{\"id\": \"$away\", \"name\": \"away\", \"online\": true, \"priority\": 2000, \"site_failovers\": 9}]}"
         csvctl vm stop here; csvctl vm stop here-test; csvctl vm start away && exit 1
         history="/var/lib/csv/history/1/*/$(csvctl db dump | jq -r .resources.vm.id)"
-        eventually "test -s $history"; cat $history >$kept/history'
+        eventually "find $history -size +52c | grep -q ."; cat $history >$kept/history'
     steps+='
         csvctl cluster backup $kept/backup'
     ((level < 7)) || steps+='
@@ -120,7 +120,7 @@ check() {
         csvctl vm deploy golden next --address 192.0.2.12/24; csvctl vm start web
         for vm in web next; do data g 1 | cmp - "$(csvctl --json vm disks $vm | jq -r ".[0].path")"; done
         api site-map | jq -e ".bridges.br0 == \"br-dr\""
-        api site | jq -e "[.vms[] | {(.vm): .place}] | add | .away == \"away\" and .here == \"here\""
+        api site | jq -e "[.vms[] | {(.vm): .place}] | add | .away == \"reclaimed\" and .here == \"guest\""
         csvctl vm start away && exit 1
         csvctl site remove-test; csvctl vm show here-test && exit 1
         csvctl vm start here; data here 1 | cmp - "$(csvctl --json vm disks here | jq -r ".[0].path")"'
