@@ -3,7 +3,6 @@
 
 use super::{ClusterDb, grow_key};
 use csv_types::Epoch;
-use std::convert::Infallible;
 use std::fmt;
 use std::str::FromStr;
 
@@ -37,20 +36,20 @@ impl fmt::Display for Growth {
 }
 
 impl FromStr for Growth {
-    type Err = Infallible;
+    type Err = ();
 
-    /// What cannot be understood counts as asked: nothing comes of that.
-    fn from_str(text: &str) -> Result<Growth, Infallible> {
+    fn from_str(text: &str) -> Result<Growth, ()> {
         let (word, rest) = text.split_once(' ').unwrap_or((text, ""));
         let wanted = || {
             let (after, lun_bytes) = rest.split_once(' ')?;
             Some(Growth::Wanted { after: Epoch(after.parse().ok()?), lun_bytes: lun_bytes.parse().ok()? })
         };
         Ok(match word {
-            "wanted" => wanted().unwrap_or(Growth::Asked),
+            "wanted" => wanted().ok_or(())?,
             "done" => Growth::Done,
             "failed" => Growth::Failed(rest.to_owned()),
-            _ => Growth::Asked,
+            "asked" => Growth::Asked,
+            _ => return Err(()),
         })
     }
 }
@@ -73,6 +72,6 @@ mod tests {
         for growth in [Growth::Asked, wanted, Growth::Done, Growth::Failed("no room".into())] {
             assert_eq!(growth.to_string().parse(), Ok(growth));
         }
-        assert_eq!("wanted soon".parse(), Ok(Growth::Asked));
+        assert_eq!(["wanted soon", "other"].map(str::parse::<Growth>), [Err(()), Err(())]);
     }
 }
