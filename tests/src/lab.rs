@@ -10,10 +10,12 @@ use anyhow::{Context as _, bail};
 use csv_types::admin::{ControlWay, IoCounts, MapExtent};
 use rustix::fs::FlockOperation;
 use serde::Deserialize;
+use std::cell::RefCell;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Name of the lab's volume.
@@ -68,7 +70,7 @@ pub struct Lab {
     env: Vec<(String, String)>,
     up: bool,
     /// See [`take_turn`].
-    _turn: File,
+    _turn: Arc<File>,
 }
 
 /// Is this a property that a node notes by itself now and then? Whoever asks whether somebody has changed the
@@ -433,9 +435,17 @@ impl Drop for Lab {
     }
 }
 
+/// The labs of one test share a turn. If it waited for a second, it could wait for itself, or for a test that does the same.
+fn take_turn() -> anyhow::Result<Arc<File>> {
+    thread_local!(static OWN: RefCell<Weak<File>> = const { RefCell::new(Weak::new()) });
+    let turn = OWN.with_borrow(Weak::upgrade).map_or_else(|| await_turn().map(Arc::new), Ok)?;
+    OWN.set(Arc::downgrade(&turn));
+    Ok(turn)
+}
+
 /// Waits until fewer than [`labs_max`] labs are up on this machine. The lock goes when the file is closed, also when the
 /// process dies.
-fn take_turn() -> anyhow::Result<File> {
+fn await_turn() -> anyhow::Result<File> {
     let path = Path::new(TURNS);
     std::fs::create_dir_all(path).with_context(|| format!("making {}", path.display()))?;
     let places = (0..labs_max())
