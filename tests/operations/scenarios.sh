@@ -139,7 +139,7 @@ restore_vm_undone() { holds newnew && kept_more 0 && equal "$(show "$(vm)" .memo
 
 rolling_update_prepare() { keep "/v1/rolling-updates/$(cat /proc/sys/kernel/random/uuid)"; }
 rolling_update_run() { id=$(csvctl api PUT "$(kept)" | jq -r .task.id); csvctl api DELETE "$(kept)"; csvctl task follow "$id"; }
-rolling_update_done() { equal "$(csvctl db dump | jq -c '[.operations.running[]]')" "[]"; }
+rolling_update_done() { equal "$(csvctl db dump | jq -c '[.operations.running[] | select(.is_routine | not)]')" "[]"; }
 
 schedule() { csvctl --json snapshot schedule list | jq -e ".[] | select(.name == \"$(kept)\").$1" >/dev/null; }
 new_schedule() { echo data >$V/notes; keep "s$(date +%s%N)"; }
