@@ -238,7 +238,10 @@ fn disks_change_and_move_under_a_guest() -> anyhow::Result<()> {
     let before = revision()?;
     refused(&rig.lab, "n1", &format!("vm set {VM} --memory 160 --nic-model e100"), "models are")?;
     refused(&rig.lab, "n1", &format!("vm set {VM} --cpus 2 --nic nic7 --vlan 3"), "no network card")?;
-    ensure!(rig.ctl(&format!("vm limit-disk {VM} disk --iops 5000"))?["changed"] == false);
+    // The resumed guest lacks the limit that its configuration has.
+    for is_changed in [true, false] {
+        ensure!(rig.ctl(&format!("vm limit-disk {VM} disk --iops 5000"))?["changed"] == is_changed);
+    }
     refused(&rig.lab, "n1", &format!("vm remove-disk {VM} disk9"), "has no disk")?;
     ensure!(revision()? == before, "a refused or repeated request has changed the VM");
     rig.ctl(&format!("vm set {VM} --memory 160 --nic-model e1000"))?;

@@ -158,8 +158,7 @@ impl Rig {
     }
 
     fn check(&self, node: &str, kind: &Entry, outcome: &str) -> Result<()> {
-        let idle =
-            r#"equal "$(leftovers)" ''; equal "$(csvctl db dump | jq -c '[.operations.running[] | select(.is_routine | not)]')" '[]'"#;
+        let idle = r#"equal "$(leftovers)" ''; equal "$(csvctl db dump | jq -c '[.operations.running[] | select(.is_routine | not)]')" '[]'"#;
         self.0.sh(node, &self.script(&format!("{}_{outcome}; {idle}", kind.name.replace('-', "_")))).map(drop)
     }
 }
