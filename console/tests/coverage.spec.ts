@@ -26,6 +26,7 @@ const UNUSED: Record<string, string> = {
   "POST /v1/session": "csv-web calls it for /auth/password and /auth/oidc",
   "PUT /v1/rolling-updates/{id}": "only for `csvctl cluster rolling-update`",
   "DELETE /v1/rolling-updates/{id}": "only for `csvctl cluster rolling-update`",
+  "DELETE /v1/database/{name}": "only for `csvctl db discard`, which the alert names",
   "PUT /v1/notifications": "the console edits them with PATCH",
   "PATCH /v1/vms/{name}": "the console has a dialog for each of its parts",
   "PUT /v1/cluster": "a host serves no console before it is in a cluster",
