@@ -919,6 +919,8 @@ mod tests {
         cache.learn_xattr(asked, file(7), b"a", b"1");
         cache.learn_xattr(asked, file(7), b"b", &[0; XATTR_BYTES_MAX]);
         assert_eq!([b"a", b"b"].map(|name| cache.xattr(file(7), name)), [Some(b"1"[..].into()), None]);
+        (b'c'..=b'z').for_each(|name| cache.learn_xattr(asked, file(7), &[name], b""));
+        assert_eq!((b'a'..=b'z').filter_map(|name| cache.xattr(file(7), &[name])).count(), XATTRS_MAX);
         cache.invalidate(file(7), false);
         cache.learn_attr(cache.ask(), file(7), &attr(7));
         cache.learn_xattr(asked, file(7), b"a", b"1");
