@@ -48,6 +48,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
+pub use backing::DIR_ENTRY_BYTES;
 pub use backing::FsKind;
 pub use options::{
     Confirm, EventSink, Fence, IsOwner, Limits, Options, Order, Outbox, Refusal, SessionRef, Tasks,

@@ -12,7 +12,7 @@ use std::os::fd::OwnedFd;
 /// Bytes of a page beyond which nobody gets: a message has room for this.
 const PAGE_BYTES_MAX: u32 = 1 << 20;
 /// What an entry costs besides its name, encoded.
-const ENTRY_BYTES: usize = 32;
+pub const ENTRY_BYTES: usize = 32;
 /// The kernel copies this many bytes of entries at once; far more than one longest name.
 const GETDENTS_BYTES: usize = 32 << 10;
 

@@ -60,6 +60,7 @@ pub use alive::DiskHeartbeat;
 pub(crate) use attr::SET_ID_BITS;
 pub use cred::{CredScope, prepare_thread};
 pub use damage::Damage;
+pub use dir::ENTRY_BYTES as DIR_ENTRY_BYTES;
 #[cfg(test)]
 pub(crate) use intent_log::BURST_MIN;
 pub use intent_log::Intents;

@@ -1,6 +1,7 @@
 //! The entries of directories in the order in which they are read, for as long as their names are leased ([`crate::client::cache::meta`]).
 
 use bytes::Bytes;
+use csv_coordinator::DIR_ENTRY_BYTES;
 use csv_proto::{DirEntry, DirPage};
 use csv_types::FileId;
 use std::collections::HashMap;
@@ -10,8 +11,6 @@ const ENTRIES_MAX: usize = 65_536;
 /// The bounds of a page of attributes. Each is twice as large as the one before, so that little is fetched in vain.
 const AHEAD_BYTES_MIN: usize = 4 << 10;
 const AHEAD_BYTES_MAX: usize = 64 << 10;
-/// What the coordinator counts for an entry of a page, besides its name.
-const ENTRY_BYTES: usize = 32;
 
 #[derive(Debug, Default)]
 struct Listing {
@@ -89,9 +88,9 @@ impl Listings {
         let cookie = listing.unfetched.remove(name)?;
         let bytes_max = (2 * listing.ahead_bytes).clamp(AHEAD_BYTES_MIN, AHEAD_BYTES_MAX);
         let (mut unfetched, mut bytes, mut others) =
-            (std::mem::take(&mut listing.unfetched), ENTRY_BYTES + name.len(), 0);
+            (std::mem::take(&mut listing.unfetched), DIR_ENTRY_BYTES + name.len(), 0);
         for entry in listing.behind(cookie).skip(1) {
-            let more = bytes + ENTRY_BYTES + entry.name.len();
+            let more = bytes + DIR_ENTRY_BYTES + entry.name.len();
             if more > bytes_max
                 || is_regular(entry) && (is_cached(&entry.name) || unfetched.remove(&entry.name).is_none())
             {
