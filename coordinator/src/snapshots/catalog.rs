@@ -21,6 +21,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
+use uuid::Uuid;
 
 const RECORD_VERSION: u32 = 1;
 const RECORD_BYTES_MAX: usize = 60 << 10;
@@ -130,6 +131,10 @@ impl Catalog<'_> {
 
     /// The directory and record of the snapshot with this name. The record is `None` if it is damaged.
     pub(super) fn named(self, name: &str) -> Result<Option<(FileId, Option<Snapshot>)>> {
+        Ok(self.stored(name)?.map(|(root, record)| (root, decode(name, &record))))
+    }
+
+    fn stored(self, name: &str) -> Result<Option<(FileId, Vec<u8>)>> {
         let Some(dir) = self.directory().filter(|_| csv_proto::component(name.as_bytes()).is_ok()) else {
             return Ok(None);
         };
@@ -137,7 +142,7 @@ impl Catalog<'_> {
         let root = id_in(attr.file)?;
         match self.0.fs.reflinks().snapshot_record(root) {
             Err(Errno::STALE) => Ok(None),
-            record => Ok(Some((root, decode(name, &record?.unwrap_or_default())))),
+            record => Ok(Some((root, record?.unwrap_or_default()))),
         }
     }
 
@@ -297,7 +302,15 @@ impl Catalog<'_> {
         Ok(())
     }
 
-    pub(super) fn list(self, after: Option<&str>, prefix: &str, with_check: bool) -> Result<Reply> {
+    /// With `vm`, only the records that mention it are decoded, which is most of the work.
+    pub(super) fn list(
+        self,
+        after: Option<&str>,
+        prefix: &str,
+        vm: Option<Uuid>,
+        with_check: bool,
+    ) -> Result<Reply> {
+        let vm = vm.map(|id| id.to_string());
         let (began, is_supported) = (Instant::now(), self.0.fs.reflinks().is_enabled());
         let (is_freeing, room_bytes) = (self.0.orphans.is_freeing(), self.room_bytes()?);
         let (mut snapshots, mut damaged, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -312,8 +325,11 @@ impl Catalog<'_> {
                     has_more: true,
                 });
             }
-            let Some((root, record)) = self.named(name)? else { continue };
-            let Some(mut snapshot) = record else {
+            let Some((root, record)) = self.stored(name)? else { continue };
+            if vm.as_ref().is_some_and(|id| !String::from_utf8_lossy(&record).contains(id)) {
+                continue;
+            }
+            let Some(mut snapshot) = decode(name, &record) else {
                 bytes += name.len();
                 // A page can only end with an intact snapshot. The rest is listed once these are deleted.
                 damaged.extend((bytes <= PAGE_BYTES + name.len()).then(|| name.clone()));

@@ -72,8 +72,8 @@ async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
         Request::Replace(selection) => return restore::restore(caller, selection).await,
         Request::Clone { source, target } => return clone::clone(caller, &source, &target).await,
         Request::Finish(key) => return taking::finish(caller, &key).await,
-        Request::List { after, prefix, with_check, .. } => {
-            return catalog.list(after.as_deref(), &prefix, with_check);
+        Request::List { after, prefix, vm, with_check, .. } => {
+            return catalog.list(after.as_deref(), &prefix, vm, with_check);
         }
         Request::Usage(from) => return usage::measure(service, &from),
         Request::Space { paths, from } => return space::measure(service, &paths, from),

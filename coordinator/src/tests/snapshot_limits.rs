@@ -271,6 +271,7 @@ fn list_pages(node: &Node, prefix: &str) -> Vec<(usize, usize)> {
         let reply = node.call(op(&Request::List {
             after,
             with_usage: false,
+            vm: None,
             with_check: false,
             prefix: prefix.into(),
         }));

@@ -9,7 +9,7 @@ use csv_types::snapshot::{Change, RefusalKind, Reply, Request, Snapshot};
 fn list(node: &Node) -> Vec<Snapshot> {
     let Ok(Reply::Page { mut snapshots, .. }) = ask(
         node,
-        &Request::List { after: None, with_usage: false, with_check: false, prefix: String::new() },
+        &Request::List { after: None, with_usage: false, vm: None, with_check: false, prefix: String::new() },
     ) else {
         panic!()
     };
@@ -236,6 +236,31 @@ fn changes_and_usage_come_from_the_block_addresses() {
 }
 
 #[test]
+fn the_list_for_a_vm_leaves_out_the_others() {
+    on_xfs(|rig| {
+        let b = rig.node(N2);
+        image(&b, "f", BLOCK);
+        let [wanted, other] = [1, 2].map(uuid::Uuid::from_u128);
+        for (name, id) in [("a", Some(wanted)), ("b", Some(other)), ("c", None), ("d", Some(wanted))] {
+            let (key, mut request) = begin(name, &["f"], false);
+            let Request::Begin { label, .. } = &mut request else { panic!() };
+            label.vm = Some(csv_types::snapshot::VmLabel { id, ..Default::default() });
+            ask(&b, &request).unwrap();
+            finish(&b, &key).unwrap();
+        }
+        let request = Request::List {
+            after: None,
+            with_usage: false,
+            vm: Some(wanted),
+            with_check: false,
+            prefix: String::new(),
+        };
+        let Ok(Reply::Page { snapshots, .. }) = ask(&b, &request) else { panic!() };
+        assert_eq!(Vec::from_iter(snapshots.iter().map(|snapshot| &snapshot.label.name)), ["a", "d"]);
+    });
+}
+
+#[test]
 fn a_damaged_record_is_reported_and_affects_only_its_own_snapshot() {
     on_xfs(|rig| {
         let (b, reflinks) = (rig.node(N2), rig.co().fs().reflinks());
@@ -247,7 +272,13 @@ fn a_damaged_record_is_reported_and_affects_only_its_own_snapshot() {
         }
         let page = ask(
             &b,
-            &Request::List { after: None, with_usage: false, with_check: false, prefix: String::new() },
+            &Request::List {
+                after: None,
+                with_usage: false,
+                vm: None,
+                with_check: false,
+                prefix: String::new(),
+            },
         );
         let Ok(Reply::Page { snapshots, damaged, .. }) = page else { panic!("{page:?}") };
         assert_eq!(snapshots.iter().map(|snapshot| &snapshot.label.name).collect::<Vec<_>>(), ["a", "e"]);

@@ -292,6 +292,9 @@ pub enum Request {
         /// Selects the names that start with this.
         #[serde(default)]
         prefix: String,
+        /// Spares the work for those of other VMs. A coordinator of release f544aae6 lists them too.
+        #[serde(default)]
+        vm: Option<Uuid>,
         /// Also finds [`Snapshot::has_lost_files`].
         #[serde(default)]
         with_check: bool,

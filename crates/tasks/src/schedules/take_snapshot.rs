@@ -77,7 +77,7 @@ pub(crate) fn snapshots_of(node: &dyn Backend, db: &ClusterDb, plan: &Plan) -> R
         !plan.definition.spec.has_members() || plan.progress.prefix.as_ref() == Some(prefix)
     });
     let filter =
-        Filter { prefix: prefix.as_deref().unwrap_or_default(), with_usage: false, with_check: true };
+        Filter { prefix: prefix.as_deref().unwrap_or_default(), with_check: true, ..Filter::default() };
     let mut inventory = Inventory::query(node, db, |_| true, filter, &plan.progress.volumes);
     inventory.check_listed(&plan.progress.volumes)?;
     inventory.parts.retain(|part| plan.owns(part));

@@ -7,7 +7,7 @@ use crate::snapshots::prefix;
 use crate::snapshots::replica_set::{place_of, set_of};
 use crate::snapshots::sets;
 use crate::snapshots::sets::{Inventory, Part};
-use crate::snapshots::store::Store;
+use crate::snapshots::store::{Filter, Store};
 use crate::{Backend, Result, Running};
 use csv_api_client::model::Problem;
 use csv_cluster::db::ClusterDb;
@@ -25,9 +25,13 @@ fn count(label: &Label) -> Option<u32> {
     label.vm.as_ref()?.site_failovers
 }
 
-/// The VM's snapshots and replicas whose names start with `prefix`.
+/// The VM's snapshots and replicas whose names start with `prefix`, except those that are too old to record its ID.
 pub fn snapshots_of(node: &dyn Backend, db: &ClusterDb, vm: Uuid, prefix: &str) -> Result<Vec<Part>> {
-    let mut inventory = Inventory::read(node, db, None, prefix, false);
+    matching(node, db, vm, Filter { prefix, vm: Some(vm), ..Filter::default() })
+}
+
+fn matching(node: &dyn Backend, db: &ClusterDb, vm: Uuid, filter: Filter<'_>) -> Result<Vec<Part>> {
+    let mut inventory = Inventory::query(node, db, |_| true, filter, &[]);
     inventory.check_online_listed(db, |_| true)?;
     inventory.parts.retain(|part| part.label().vm.as_ref().is_some_and(|own| own.id == Some(vm)));
     Ok(inventory.parts)
@@ -123,7 +127,7 @@ pub fn settle(task: &Running, replica: &Label) -> Result<()> {
     };
     let Some(id) = replica.vm.as_ref().and_then(|vm| vm.id).filter(has_left) else { return Ok(()) };
     release_replicas(task, &db, id)?;
-    delete(task, snapshots_of(task, &db, id, "")?, |label| {
+    delete(task, matching(task, &db, id, Filter::default())?, |label| {
         let is_scheduled = !label.is_received && matches!(label.owner, Some(Owner::Schedule { .. }));
         is_scheduled || is_pass(label) && count(label) < count(replica)
     })?;

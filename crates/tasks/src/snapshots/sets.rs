@@ -152,7 +152,7 @@ impl Inventory {
             node,
             db,
             |name| only.is_none_or(|only| only == name),
-            Filter { prefix, with_usage, with_check: false },
+            Filter { prefix, with_usage, ..Filter::default() },
             &needed,
         )
     }

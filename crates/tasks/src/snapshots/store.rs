@@ -88,6 +88,8 @@ type Listing = (Vec<Snapshot>, BTreeSet<String>);
 pub struct Filter<'a> {
     /// What their names start with.
     pub prefix: &'a str,
+    /// Only a hint: those of other VMs may be listed too.
+    pub vm: Option<uuid::Uuid>,
     pub with_usage: bool,
     /// Finds those that have lost files.
     pub with_check: bool,
@@ -99,6 +101,7 @@ impl Filter<'_> {
             after,
             with_usage: false,
             prefix: self.prefix.to_owned(),
+            vm: self.vm,
             with_check: self.with_check,
         }
     }
