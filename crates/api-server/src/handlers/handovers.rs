@@ -61,6 +61,11 @@ fn vm_of(call: &Call) -> Result<(Arc<ClusterDb>, Resource, Uuid)> {
     Ok((db, vm, id))
 }
 
+/// Held after the last VM has moved. Its holder never waits for the other site, so that site can wait for it.
+pub(super) fn clean_up_claim() -> Claim {
+    Claim::activity("the clean-up after a move between sites")
+}
+
 fn job(title: String, claims: Vec<Claim>) -> Job {
     Job { title, claims, can_cancel: true, ..Job::default() }
 }
@@ -326,8 +331,15 @@ impl Handover {
                 self.move_chain(batch, chain)
             })?;
         }
+        batch.task.with_claims(&[clean_up_claim()], || {
+            self.clean_up(batch, &names);
+            Ok(())
+        })
+    }
+
+    fn clean_up(&self, batch: &mut Batch<'_>, names: &[String]) {
         let moved = Vec::from_iter(names.iter().filter(|name| !batch.has_failed(name)).cloned());
-        let tidying = Selection::of(&names, CHAINS_AT_A_TIME, "deleting the snapshots of");
+        let tidying = Selection::of(names, CHAINS_AT_A_TIME, "deleting the snapshots of");
         batch.clean_up(&tidying, &|call| self.tidy(call, moved.iter().any(|name| name == call.name())));
         batch.clean_up(&Selection::of(&moved, WIDTH, "removing"), &|call| {
             let (db, _, id) = vm_of(call)?;
@@ -339,7 +351,6 @@ impl Handover {
             edits::apply(call.node(), |db| Ok(order::leaving(db, vms::named(db, call)?)))?;
             call.begin(&RemoveVm::new(&*call.fresh_db()?, call.name())?)
         });
-        Ok(())
     }
 
     /// One handover runs at a time.

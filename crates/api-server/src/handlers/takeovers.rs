@@ -1,6 +1,7 @@
 //! Takes over the VMs that another site hands to this one ([`super::handovers`]). Each request can be repeated, and may be late.
 
 use super::batches::{self, Batch, Selection};
+use super::handovers::clean_up_claim;
 use super::sites::WIDTH;
 use super::vms;
 use crate::Result;
@@ -20,8 +21,12 @@ use csv_tasks::snapshots::prefix;
 use csv_tasks::snapshots::replica_set::{ReplicaSet, order_by_paths, set_of};
 use csv_tasks::snapshots::sets::Part;
 use csv_tasks::vms::rename_vm::RenameVm;
+use csv_tasks::{LOOK_EVERY, Running};
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 use uuid::Uuid;
+
+const CLEAN_UP_LIMIT: Duration = Duration::from_secs(120);
 
 /// A VM that the other site offers.
 struct Offer {
@@ -121,6 +126,18 @@ impl Offer {
     }
 }
 
+/// The clean-up after this site's last move would lengthen the downtime of a VM, which still runs during the check.
+fn await_clean_up(task: &Running) -> Result<()> {
+    let (node, claim, began) = (task.node(), clean_up_claim(), Instant::now());
+    while began.elapsed() < CLEAN_UP_LIMIT
+        && node.check_unclaimed(&*node.db()?, |held| *held == claim).is_err()
+    {
+        node.check_wanted()?;
+        std::thread::sleep(LOOK_EVERY);
+    }
+    Ok(())
+}
+
 pub(crate) fn take_over(call: &Call, mut step: SiteReturn) -> Result<Change> {
     let db = call.fresh_db()?;
     for (id, why) in &step.failures {
@@ -152,6 +169,9 @@ pub(crate) fn take_over(call: &Call, mut step: SiteReturn) -> Result<Change> {
         step.from
     );
     batches::in_phases(call, title, names, move |batch| {
+        if step.check {
+            await_clean_up(batch.task)?;
+        }
         batch.phase(&in_order.reversed("stopping"), &|call| all[call.name()].stop(call, &step));
         let renamed = Vec::from_iter(renamed.into_iter().filter(|name| !batch.has_failed(name)));
         batch.clean_up(&Selection::of(&renamed, 1, "renaming"), &|call| all[call.name()].rename(call));
