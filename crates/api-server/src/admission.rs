@@ -45,7 +45,7 @@ pub(crate) fn session(api: &Api, route: Route, bearer: &str) -> Result<Session> 
     let node = &*api.node;
     // The credential may have been created on another node a moment ago.
     let known = api.access.session(node, bearer).or_else(|problem| {
-        node.ask(csv_node_tools::request::CatchUpBriefly {})
+        node.ask(csv_requests::request::CatchUpBriefly {})
             .map_err(|_| problem)
             .and_then(|()| api.access.session(node, bearer))
     })?;

@@ -371,7 +371,7 @@ impl Facts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::{Bed, n, row};
+    use csv_requests::testbed::{Bed, n, row};
     use csv_types::admin::Space;
 
     fn bed() -> Bed {

@@ -13,7 +13,7 @@ use csv_api_client::model::{
 };
 use csv_cluster::db::record::Key;
 use csv_cluster::db::{Batch, ClusterDb, Command, Refused};
-use csv_node_tools::request;
+use csv_requests::request;
 use csv_tasks::Running;
 use csv_tasks::node::effects::Tracked;
 use csv_tasks::runner;

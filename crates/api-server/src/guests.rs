@@ -117,7 +117,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
     use std::sync::atomic::{AtomicU32, Ordering};
 
     #[test]

@@ -123,7 +123,7 @@ fn find_briefly<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     #[test]
     fn the_alert_for_a_disk_on_no_volume_follows_the_configuration() {

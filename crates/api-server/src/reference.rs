@@ -4,7 +4,7 @@
 use crate::alerts::Facts;
 use crate::monitor::Rows;
 use csv_api_client::model::{DiskStats, GuestInterface, ScheduleSpec, VmStats};
-use csv_node_tools::testbed::{Bed, row};
+use csv_requests::testbed::{Bed, row};
 use csv_tasks::config::schedule::{DEFINITIONS, Definition};
 use csv_types::admin::Space;
 use std::collections::BTreeMap;

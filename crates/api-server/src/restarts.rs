@@ -111,7 +111,7 @@ fn refuse(action: &str, why: Option<String>) -> Result<()> {
 mod tests {
     use super::*;
     use csv_cluster::db::Command;
-    use csv_node_tools::testbed::{Bed, n};
+    use csv_requests::testbed::{Bed, n};
 
     /// Two nodes with 4 GiB, and a VM of 1 GiB on each.
     fn bed() -> (Bed, GroupView) {

@@ -19,7 +19,7 @@ use csv_api_client::model::{
 };
 use csv_api_client::rest::{REVISION, REVISION_HEADER, poll_pause};
 use csv_api_client::text::word;
-use csv_node_tools::request::CatchUpBriefly;
+use csv_requests::request::CatchUpBriefly;
 use csv_tasks::node::effects::Tracked;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

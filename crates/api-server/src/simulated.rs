@@ -4,8 +4,8 @@ use crate::{Backend, Result, Sockets};
 use csv_api_client::model::{ClusterStatus, Problem};
 pub use csv_cluster::db;
 use csv_cluster::groups::manager::GroupView;
-use csv_node_tools::request::{ClusterReply, ClusterRequest};
-pub use csv_node_tools::testbed::Bed;
+use csv_requests::request::{ClusterReply, ClusterRequest};
+pub use csv_requests::testbed::Bed;
 use csv_types::admin::{Answer, Request};
 use csv_types::config::{LocalConfig, NodeFile};
 use parking_lot::Mutex;
@@ -119,7 +119,7 @@ impl Backend for Simulated {
     fn volume(&self, request: &Request) -> Result<Answer> {
         let Request::State { volume: Some(volume) } = request else { return Ok(Answer::Ok) };
         let mut rows: Vec<_> =
-            self.db()?.nodes.keys().map(|node| csv_node_tools::testbed::row(node.0, volume)).collect();
+            self.db()?.nodes.keys().map(|node| csv_requests::testbed::row(node.0, volume)).collect();
         rows.iter_mut().for_each(|row| row.load.at_ms = 1);
         serde_json::to_string(&Answer::State { rows })
             .and_then(|line| serde_json::from_str(&line))

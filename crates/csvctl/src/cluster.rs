@@ -11,7 +11,7 @@ use crate::{balance, membership, node, quorum};
 use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
 use csv_api_client::model::{Backup, ClusterStatus, JoinToken, NewJoinToken, Output, Setting, SettingSpec};
-use csv_node_tools::request;
+use csv_requests::request;
 use csv_types::input::{self, Unit};
 use serde_json::{Value, json};
 use std::io::Write;

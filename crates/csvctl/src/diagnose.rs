@@ -4,7 +4,8 @@
 use crate::output::{self, Bar};
 use crate::target::Target;
 use anyhow::{Context, Result, ensure};
-use csv_node_tools::{NOT_SHOWN, node, request};
+use csv_node_tools::{NOT_SHOWN, node};
+use csv_requests::request;
 use csv_sys::child::Running;
 use csv_types::config::LocalConfig;
 use serde_json::json;

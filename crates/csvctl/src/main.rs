@@ -213,7 +213,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Lab(command) => return csv_lab::run(command, target.lab()?, cli.json),
         Command::Bench(args) => match bench::run(args, target.lab()?, cli.json)? {},
         Command::DescribeDomain { domain, save } => {
-            output::json(&csv_node_tools::libvirt::describe(&domain, &target.enter()?.mount_dir, save)?)?
+            output::json(&csv_file_helper::libvirt::describe(&domain, &target.enter()?.mount_dir, save)?)?
         }
         Command::FileHelper => csv_file_helper::files::serve()?,
         Command::Completions { shell } => {

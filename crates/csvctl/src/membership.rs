@@ -4,7 +4,7 @@ use crate::output::{self, during};
 use crate::target::Target;
 use anyhow::bail;
 use csv_node_tools::node;
-use csv_node_tools::request::{self, Ask};
+use csv_requests::request::{self, Ask};
 use csv_types::config::LocalConfig;
 use csv_types::input::Unit;
 use serde_json::json;

@@ -6,7 +6,7 @@ use crate::output::{columns, dash, during, either, facts, merged, since};
 use crate::target::Target;
 use clap::Subcommand;
 use csv_api_client::model::{Change, ClusterStatus, Group, Node, NodeSpec, NodeStatus, NodeUse, PlannedMove};
-use csv_node_tools::request;
+use csv_requests::request;
 use csv_types::admin::Request;
 use serde_json::json;
 

@@ -10,7 +10,7 @@ use csv_api_client::model::{ClusterStatus, Problem, ProblemKind};
 use csv_api_server::{Backend, Result};
 use csv_cluster::db::ClusterDb;
 use csv_cluster::groups::manager::GroupView;
-use csv_node_tools::request::{ClusterReply, ClusterRequest};
+use csv_requests::request::{ClusterReply, ClusterRequest};
 use csv_tasks::Ledger;
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;

@@ -77,7 +77,7 @@ pub(crate) fn keep(node: &Current<LocalNode>, end: &Receiver<()>) {
 mod tests {
     use super::*;
     use csv_cluster::db::Command;
-    use csv_node_tools::testbed::{Bed, n};
+    use csv_requests::testbed::{Bed, n};
 
     #[test]
     fn only_the_last_holder_keeps_the_address_and_only_in_a_shutdown() {

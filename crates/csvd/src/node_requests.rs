@@ -6,7 +6,7 @@ use crate::parts::{LEDGER, Parts};
 use crate::witness::setup;
 use bytes::Bytes;
 use csv_net::{Refusal, RefusalKind};
-use csv_node_tools::check::{NodeRequest, Pong};
+use csv_requests::check::{NodeRequest, Pong};
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -41,7 +41,10 @@ pub(crate) async fn answer_node(parts: Arc<Parts>, request_json: Bytes) -> Resul
             json(())
         }
         NodeRequest::FenceTest { step } => {
-            blocking(move || step.perform(&config).map_err(|error| format!("{error:#}"))).await
+            blocking(move || {
+                csv_node_tools::fence_test::perform(&step, &config).map_err(|error| format!("{error:#}"))
+            })
+            .await
         }
         NodeRequest::SeesWitness { name, id, device } => {
             blocking(move || setup::sees_witness(&config, &name, id, &device)).await

@@ -4,7 +4,7 @@ use crate::admin::canonical;
 use crate::daemon::Daemon;
 use crate::membership::backup;
 use anyhow::Result;
-use csv_node_tools::request::{Ask, ClusterReply, ClusterRequest};
+use csv_requests::request::{Ask, ClusterReply, ClusterRequest};
 use std::time::Duration;
 
 pub(crate) fn answer(daemon: &Daemon, request: ClusterRequest) -> Result<ClusterReply> {

@@ -5,6 +5,8 @@ mod bulk;
 mod clusters;
 pub mod files;
 pub mod import;
+pub mod libvirt;
 pub mod pace;
 pub mod proxmox;
 pub mod replication;
+pub mod services;

@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 use csv_api_client::model::{JoinToken, NewDiskWitness, NewJoinToken, VolumeAdd, VolumeMove};
 use csv_api_client::rest::{Client, segment};
 use csv_cluster::db::{ClusterDb, NodeState, VolumeState};
-use csv_node_tools::request;
+use csv_requests::request;
 use std::time::Duration;
 
 const SOCKET_LIMIT: Duration = Duration::from_secs(20);

@@ -1,9 +1,9 @@
 //! The admin socket of this host's csvd. It serves what must work without the API or without a cluster.
 
-use crate::request::{self, Answered, Ask, Asked};
 use anyhow::Result;
 use csv_api_client::client::{Client, LIMIT, advise};
 use csv_cluster::db::ClusterDb;
+use csv_requests::request::{self, Answered, Ask, Asked};
 use csv_types::admin::Answer;
 use csv_types::config::LocalConfig;
 use serde::Serialize;
@@ -99,7 +99,7 @@ mod tests {
                 stream.get_mut().write_all(&[&line[..], b"\n"].concat()).unwrap();
             }
         });
-        let ask = || ask_socket(&path, crate::request::Db {}, Duration::from_secs(5)).unwrap_err();
+        let ask = || ask_socket(&path, csv_requests::request::Db {}, Duration::from_secs(5)).unwrap_err();
         assert_eq!(ask().downcast_ref(), Some(&not_started));
         assert!(matches!(ask().downcast_ref(), Some(ClientError::Refused(_))));
         answers.join().unwrap();

@@ -54,13 +54,15 @@ fn refuse_as_only_path(config: &LocalConfig, db: &ClusterDb, volume: &str) -> an
     if others().next().is_none() || !others().all(|row| lacks_path(&row.mode.reason)) {
         return Ok(());
     }
-    let open =
-        crate::node::ask(config, crate::request::OpenFiles { volume: volume.to_owned(), limit: ASK_LIMIT })?;
+    let open = crate::node::ask(
+        config,
+        csv_requests::request::OpenFiles { volume: volume.to_owned(), limit: ASK_LIMIT },
+    )?;
     // This node's own guests move to those nodes, or lose the volume here.
     let guests =
         BTreeSet::from_iter(open.guests().map(|(guest, holder)| format!("{guest} on {}", holder.node)));
     let (kind, guests) = if guests.is_empty() {
-        let services = crate::services::running_from(db, &config.mount_dir, volume, &open).map_err(|why| {
+        let services = csv_file_helper::services::running_from(db, &config.mount_dir, volume, &open).map_err(|why| {
             anyhow::anyhow!(
                 "only this node reaches the LUN of {volume}, and services may be running from it: {why}. Try again, or use --force"
             )
@@ -86,7 +88,7 @@ pub fn refuse_if_open(config: &LocalConfig, file: &Path) -> anyhow::Result<()> {
     let Some(volume) = entry.and_then(|entry| mount_point::volume_at(&config.mount_dir, entry)) else {
         return Ok(());
     };
-    let mut open = crate::node::ask(config, crate::request::OpenFiles { volume, limit: ASK_LIMIT })?;
+    let mut open = crate::node::ask(config, csv_requests::request::OpenFiles { volume, limit: ASK_LIMIT })?;
     if let Some(users) = open.holders.remove(&real.metadata()?.ino()) {
         let users = holders::list(users.iter().map(ToString::to_string).collect());
         bail!("it is in use by {users}; stop its guest, or use `csvctl vm resize-disk` or Proxmox VE");

@@ -1,11 +1,11 @@
 //! `csvctl volume wait`: until the volumes can be used on this node. At boot a unit calls it before what lies on them starts.
 
 use crate::node::{self, NotStarted};
-use crate::request;
 use crate::terminal::Bar;
 use anyhow::{Context, bail};
 use csv_api_client::client::ClientError;
 use csv_cluster::db::{ClusterDb, Volume, VolumeState};
+use csv_requests::request;
 use csv_types::config::LocalConfig;
 use csv_types::{input, mount_point};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};

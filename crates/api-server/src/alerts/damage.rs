@@ -29,7 +29,7 @@ mod tests {
 
     #[test]
     fn damage_is_an_error_also_while_the_volume_is_offline() {
-        let mut bed = csv_node_tools::testbed::Bed::nodes(3);
+        let mut bed = csv_requests::testbed::Bed::nodes(3);
         bed.volume("A", 1);
         assert!(alerts(&bed.db).is_empty());
         bed.ok(Command::Property { key: damage_key("A"), value: Some("bad inode".into()) });

@@ -5,7 +5,7 @@ use crate::call::Call;
 use crate::{Backend, Result, names};
 use csv_api_client::model::{Balance, BalanceMove, Change, NotMoved, Problem};
 use csv_cluster::db::{ClusterDb, MoveCause, MoveKind};
-use csv_node_tools::request;
+use csv_requests::request;
 use csv_tasks::watch::pursuit::Pursuit;
 use csv_tasks::watch::wait::Goal;
 

@@ -9,7 +9,7 @@ use csv_api_client::model::{
 };
 use csv_cluster::db::Claim;
 use csv_cluster::db::{Command, SettingEntry, Settings, redact};
-use csv_node_tools::request;
+use csv_requests::request;
 use csv_tasks::runner::Job;
 
 const JOIN_TOKEN_VALID_S_MAX: u64 = 365 * 86_400;

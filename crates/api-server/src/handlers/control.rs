@@ -7,7 +7,7 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Control, Output, Problem, Remedy, Role, VmStats};
 use csv_cluster::db::{ClusterDb, Resource};
 use csv_file_helper::files::DiskStep;
-use csv_node_tools::request;
+use csv_requests::request;
 use csv_tasks::config::edits;
 use csv_tasks::vms::vm_disks::Guest;
 use csv_tasks::watch::placement;

@@ -10,7 +10,7 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, Directory, FileQuery, NewUpload, Problem, Role, Upload, UploadQuery};
 use csv_cluster::db::ClusterDb;
 use csv_file_helper::files::{Intent, Job, OpenFiles, Operation};
-use csv_node_tools::request;
+use csv_requests::request;
 use csv_types::mount_point;
 use csv_vm::files::named_paths;
 use serde::de::DeserializeOwned;

@@ -8,8 +8,8 @@ use csv_api_client::model::{
     VmSample, VolumeHistory, VolumeSpace,
 };
 use csv_cluster::db::{ClusterDb, Node, Resource};
-use csv_node_tools::history::{DAYS_MAX, Query, Record, Reply, combine, minute_of};
-use csv_node_tools::request;
+use csv_history::{DAYS_MAX, Query, Record, Reply, combine, minute_of};
+use csv_requests::request;
 use csv_tasks::volumes;
 use std::ops::RangeInclusive;
 use uuid::Uuid;

@@ -39,7 +39,7 @@ pub(crate) fn raise(call: &Call) -> Result<Change> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     fn warnings(levels: [u32; 2]) -> Vec<String> {
         let mut db = Bed::nodes(2).db;

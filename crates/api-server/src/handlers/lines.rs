@@ -4,8 +4,8 @@ use crate::Result;
 use crate::call::Call;
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, Line, LineData, NewLine, Problem};
-use csv_node_tools::groups::LineStep;
-use csv_node_tools::request;
+use csv_requests::groups::LineStep;
+use csv_requests::request;
 use csv_types::NodeId;
 use uuid::Uuid;
 

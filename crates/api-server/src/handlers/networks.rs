@@ -7,7 +7,7 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, NetworkStatus, NetworksSpec, Problem};
 use csv_cluster::db::Command;
 use csv_cluster::networks::{Traffic, UNUSED_KEY};
-use csv_node_tools::request;
+use csv_requests::request;
 use std::collections::BTreeSet;
 
 pub(crate) fn list(call: &Call) -> Result<Vec<NetworkStatus>> {

@@ -7,7 +7,7 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Change, FileSystem, NewVolume, Problem, VolumeAdd, VolumeFormat, VolumeSpec};
 use csv_api_client::text::word;
 use csv_cluster::db::{Applied, ClusterDb, Command};
-use csv_node_tools::request;
+use csv_requests::request;
 
 use csv_tasks::volumes::format::{Format, label_name};
 use csv_types::config::LocalConfig;

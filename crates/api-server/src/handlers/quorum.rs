@@ -6,7 +6,7 @@ use csv_api_client::model::{
     Change, JoinToken, NewDiskWitness, NewWitnessNode, Problem, Quorum, QuorumSpec, QuorumStatus, Remedy,
 };
 use csv_cluster::db::{Command, Witness};
-use csv_node_tools::request;
+use csv_requests::request;
 
 const WITNESS_NAME: &str = "witness";
 

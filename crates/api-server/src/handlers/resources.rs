@@ -7,7 +7,7 @@ use crate::{Result, images, names, views};
 use csv_api_client::model::{Change, Problem, ProblemKind, Resource, ResourceFilter, ResourceSpec};
 use csv_cluster::db::{self, ClusterDb, Command, ResourceChange};
 
-use csv_node_tools::request;
+use csv_requests::request;
 use csv_resource_host::types::share;
 use csv_tasks::config::addresses;
 use csv_tasks::config::edits;

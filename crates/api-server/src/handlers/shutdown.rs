@@ -105,7 +105,7 @@ fn warnings(db: &ClusterDb) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::{Bed, n};
+    use csv_requests::testbed::{Bed, n};
 
     #[test]
     fn the_progress_follows_the_stages() {

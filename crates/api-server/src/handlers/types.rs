@@ -7,7 +7,7 @@ use csv_api_client::model::{
 };
 use csv_cluster::db::record::Table;
 use csv_cluster::db::{ClusterDb, Command, LibraryType, is_secret};
-use csv_node_tools::request;
+use csv_requests::request;
 use csv_resource_host::api::{self, TypeInfo};
 
 /// By the name of a type.

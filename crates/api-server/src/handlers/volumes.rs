@@ -14,7 +14,7 @@ use csv_cluster::db::{self, ClusterDb, Command, VolumeSetting, VolumeState, stay
 use csv_cluster::failover::PathState;
 use csv_cluster::groups::manager::GroupView;
 use csv_file_helper::files::{Intent, Subject};
-use csv_node_tools::request;
+use csv_requests::request;
 use csv_tasks::node::paths;
 use csv_tasks::runner::Job;
 use csv_tasks::vms::running_guests;

@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn paging_returns_the_next_events_and_a_bare_limit_the_newest() {
-        let db = csv_node_tools::testbed::Bed::nodes(4).db;
+        let db = csv_requests::testbed::Bed::nodes(4).db;
         let numbers = |after| {
             let events = filtered(&db, &EventFilter { after, limit: Some(2), ..Default::default() });
             events.iter().map(|event| event.number).collect::<Vec<_>>()

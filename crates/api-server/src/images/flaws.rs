@@ -200,7 +200,7 @@ fn is_intended(db: &ClusterDb, vm: &Resource, path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::{Bed, n};
+    use csv_requests::testbed::{Bed, n};
 
     fn bed() -> (Bed, Resource) {
         let mut bed = Bed::nodes(2);

@@ -3,7 +3,7 @@
 
 use crate::monitor::space;
 use csv_api_client::model::{DiskStats, GuestInterface, MarkKind, VmStats};
-use csv_node_tools::history::{Record, Value};
+use csv_history::{Record, Value};
 use csv_types::admin::VolumeState;
 
 /// The counters of a longer time would hide when the load was.
@@ -72,7 +72,7 @@ pub(super) fn of_volume(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::row;
+    use csv_requests::testbed::row;
     use csv_types::admin::Space;
 
     #[test]

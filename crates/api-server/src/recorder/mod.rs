@@ -7,7 +7,7 @@ use crate::guest::Halt;
 use crate::{Backend, names, views};
 use csv_api_client::model::{MarkKind, VmStats};
 use csv_cluster::db::{ClusterDb, Resource};
-use csv_node_tools::history::{AttachedDisks, Record};
+use csv_history::{AttachedDisks, Record};
 use csv_types::NodeId;
 use csv_types::admin::{Answer, Request, VolumeState};
 use csv_vm::verb::Verb;

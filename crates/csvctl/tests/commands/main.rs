@@ -13,7 +13,7 @@ mod routes;
 mod vms;
 
 use csv_api_server::simulated::{Bed, Simulated};
-use csv_node_tools::request::ClusterRequest;
+use csv_requests::request::ClusterRequest;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;

@@ -1,6 +1,6 @@
 //! Which requests the admin socket accepts, and their entries in the audit trail. The entries never hold a token.
 
-use csv_node_tools::request::ClusterRequest;
+use csv_requests::request::ClusterRequest;
 use csv_types::admin::Request;
 
 const API_ONLY: &str = "only the API accepts this request; use the csvctl that was installed with this csvd";
@@ -76,7 +76,7 @@ pub(super) fn admit(request: &ClusterRequest) -> anyhow::Result<Option<String>> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::request;
+    use csv_requests::request;
 
     #[test]
     fn raw_commands_are_refused_and_tokens_are_not_recorded() {

@@ -11,7 +11,7 @@ pub(crate) mod validation;
 pub(crate) mod view;
 pub(crate) mod volume_requests;
 
-use csv_node_tools::request::{ClusterReply, ClusterRequest};
+use csv_requests::request::{ClusterReply, ClusterRequest};
 use std::sync::Arc;
 
 /// Returns a part of the running node, or the reason why this host is none.

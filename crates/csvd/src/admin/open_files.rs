@@ -4,7 +4,7 @@ use super::volume_requests::VolumeRequests;
 use crate::node::AskNode;
 use csv_cluster::db::NodeState;
 use csv_file_helper::files::{NodeOpenFiles, OpenFiles};
-use csv_node_tools::check::{NodeLocks, NodeRequest};
+use csv_requests::check::{NodeLocks, NodeRequest};
 use csv_types::NodeId;
 use csv_types::admin::{Answer, LockRow, Request};
 use std::sync::Arc;

@@ -27,7 +27,7 @@ pub(crate) struct PeerService {
     pub(crate) admission: Admission,
     /// Called when another node's report has changed.
     pub(crate) on_report: Callback,
-    /// Serves a [`csv_node_tools::check::NodeRequest`].
+    /// Serves a [`csv_requests::check::NodeRequest`].
     pub(crate) dispatch: Box<dyn Fn(Bytes) -> Reply + Send + Sync>,
 }
 

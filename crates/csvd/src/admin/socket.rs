@@ -7,7 +7,7 @@ use anyhow::Context;
 use csv_api_client::client::read_line;
 use csv_api_server::audit::{HERE, root};
 use csv_node_tools::node::refusal_line;
-use csv_node_tools::request::{Answered, Asked, ClusterReply};
+use csv_requests::request::{Answered, Asked, ClusterReply};
 use csv_types::admin::{Answer, LINE_BYTES_MAX, Request};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;

@@ -7,11 +7,12 @@ use crate::san::VolumeDevices;
 use csv_cluster::db::FEATURE_LEVEL;
 use csv_lun::{Lun, LunOptions};
 use csv_net::Peers;
-use csv_node_tools::check::{
+use csv_node_tools::facts as host;
+use csv_node_tools::fence_test::STEP_LIMIT;
+use csv_requests::check::{
     ClosedPort, ClusterFacts, LinkFacts, LunFacts, NodeFacts, NodeRequest, PeerFacts, Pong, VolumeFacts,
 };
-use csv_node_tools::facts as host;
-use csv_node_tools::fence_test::{Reply, STEP_LIMIT, Step};
+use csv_requests::fence_test::{Reply, Step};
 use csv_types::config::PORTS_PER_VOLUME;
 use csv_types::{NodeId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};

@@ -11,9 +11,9 @@ use csv_cluster::groups::balance::{Balance, Trigger, balance};
 use csv_cluster::groups::manager::GroupView;
 use csv_cluster::quorum::{VoterId as Voter, tolerates};
 use csv_net::Peers;
-use csv_node_tools::check::NodeRequest;
-use csv_node_tools::request::{Ask, History};
 use csv_raft::{Metrics, Role};
+use csv_requests::check::NodeRequest;
+use csv_requests::request::{Ask, History};
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn no_node_is_up_by_the_database_of_an_earlier_run() {
         use DisplayState::{Down, Isolated, Joining, Up};
-        let mut bed = csv_node_tools::testbed::Bed::nodes(4);
+        let mut bed = csv_requests::testbed::Bed::nodes(4);
         bed.down(4);
         let states = |newer: u64, has_had_quorum| {
             let seen = Seen {

@@ -10,7 +10,7 @@ use crate::node::{AskNode, LocalNode};
 use crate::san::sock_diag;
 use csv_cluster::db::{Resource, ResourceState};
 use csv_net::Peers;
-use csv_node_tools::check::NodeRequest;
+use csv_requests::check::NodeRequest;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

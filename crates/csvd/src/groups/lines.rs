@@ -4,7 +4,7 @@ use super::Groups;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 use csv_api_client::model::LineKind;
-use csv_node_tools::groups::LineStep;
+use csv_requests::groups::LineStep;
 use csv_vm::verb::Verb;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};

@@ -18,7 +18,7 @@ use super::service::{GroupRequest, GroupService, PREPARE_LIMIT, QUICK, SEND_LIMI
 use super::{Groups, Message};
 use crate::node::{Failed, LocalNode};
 use csv_cluster::db::{Command, Node};
-use csv_node_tools::groups::MoveProgress;
+use csv_requests::groups::MoveProgress;
 use csv_types::NodeId;
 use csv_vm::verb::Verb;
 use parking_lot::Mutex;

@@ -42,7 +42,7 @@ use anyhow::{Context, Result};
 use availability::Sources;
 use csv_cluster::failover::NodeReport;
 use csv_cluster::groups::local::Input;
-use csv_node_tools::groups::MoveProgress;
+use csv_requests::groups::MoveProgress;
 use csv_resource_host::api::Spec;
 use csv_resource_host::client::HostEvent;
 use csv_resource_host::protocol::Entry;

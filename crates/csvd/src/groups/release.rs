@@ -8,7 +8,7 @@ use super::driver::Driver;
 use super::{Caller, migrate};
 use csv_cluster::db::{Command, EventKind, GroupState, MoveCause, MoveKind, ResourceState};
 use csv_cluster::groups::local::{Config, Input};
-use csv_node_tools::groups::MoveProgress;
+use csv_requests::groups::MoveProgress;
 use csv_resource_host::protocol::Entry;
 use csv_types::NodeId;
 use csv_vm::verb::Verb;

@@ -10,7 +10,7 @@ use super::{Groups, Message};
 use crate::node::testing::{TestCluster, TestNode};
 use crate::node::{Clock, EventForwarder, LocalNode, Reports};
 use csv_cluster::db::{Command, GroupState, MoveCause, MoveKind, ResourcePolicy};
-use csv_node_tools::testbed::{Bed, n};
+use csv_requests::testbed::{Bed, n};
 use csv_resource_host::api::NodeInfo;
 use csv_resource_host::client::{ClientError, HostEvent};
 use csv_resource_host::protocol::{Entry, Found, FromHost, Outcome, ToHost};

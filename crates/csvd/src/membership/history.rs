@@ -2,9 +2,9 @@
 
 use super::heartbeats::Liveness;
 use crate::node::{AskNode, FailureDetector, LocalNode, Proposer};
+use csv_history::{CopyReply, Extent};
 use csv_net::Peers;
-use csv_node_tools::check::NodeRequest;
-use csv_node_tools::history::{CopyReply, Extent};
+use csv_requests::check::NodeRequest;
 use csv_types::NodeId;
 use std::sync::Arc;
 use std::time::Duration;

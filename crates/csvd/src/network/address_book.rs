@@ -6,7 +6,7 @@
 use super::trust::{self, Introduced, WITNESS_NODE, is_witness_node, witness_address};
 use crate::node::{AskNode, FailureDetector, LocalNode};
 use csv_net::{Peer, PeerAddr, Peers, who_is_at};
-use csv_node_tools::check::NodeRequest;
+use csv_requests::check::NodeRequest;
 use csv_types::NodeId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

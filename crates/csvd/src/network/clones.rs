@@ -7,7 +7,7 @@ use crate::node::{AskNode, Identity};
 use anyhow::{Result, bail};
 use csv_net::{PeerAddr, Peers, PeersOptions, Secrets, who_is_at};
 use csv_node_tools::address::is_local;
-use csv_node_tools::check::NodeRequest;
+use csv_requests::check::NodeRequest;
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -1,7 +1,7 @@
 //! Requests to the csvd of another node.
 
 use csv_net::Peers;
-use csv_node_tools::check::NodeRequest;
+use csv_requests::check::NodeRequest;
 use csv_types::NodeId;
 use serde::de::DeserializeOwned;
 use std::time::Duration;

@@ -8,7 +8,7 @@ pub(crate) mod sock_diag;
 
 use crate::node::{AskNode, LocalNode};
 use csv_net::Peers;
-use csv_node_tools::check::NodeRequest;
+use csv_requests::check::NodeRequest;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -116,7 +116,7 @@ pub(crate) fn wrong_disk(volume: &Volume, device: &Path, known: Option<LifeSign>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::{Bed, n};
+    use csv_requests::testbed::{Bed, n};
     use csv_types::Epoch;
 
     #[test]

@@ -12,7 +12,7 @@ use csv_cluster::db::{ClusterDb, Command, Event, EventKind, Volume, parse_own_ke
 use csv_cluster::failover::PathState;
 use csv_lun::witness;
 use csv_net::Peers;
-use csv_node_tools::check::NodeRequest;
+use csv_requests::check::NodeRequest;
 use csv_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -25,10 +25,10 @@ mod vm_restore;
 mod volume;
 
 pub(crate) use copy::{Version, next_data};
+pub use csv_requests::open_files::{NodeOpenFiles, OpenFiles};
 pub use families::FamilyJob;
 pub use images::ImageJob;
 pub use old_paths::OldPaths;
-pub use open::{NodeOpenFiles, OpenFiles};
 pub use staging::{Staged, StagingStep};
 pub use templates::as_own_directory;
 pub use usage::{EarlierSnapshot, Intent, Known, Recorded, Subject, Usage, User};

@@ -3,48 +3,20 @@
 
 use super::Result;
 use super::volume::{At, Device, if_exists, mounted_device};
-use csv_api_client::model::{FileHolder, Problem, UnknownNode};
+use csv_api_client::model::{FileHolder, Problem};
 use csv_lun::disk::Disk;
+use csv_requests::open_files::NodeOpenFiles;
 use csv_sys::proc::Process;
 use csv_types::groups::{HOST_VARIABLE, TASK_HOST};
 use csv_types::input::one_line;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Keeps a node's reply within the size limit of a cluster message.
 const HOLDERS_MAX: usize = 20_000;
-
-/// Inode numbers, each with one holder.
-pub type NodeOpenFiles = BTreeSet<(u64, FileHolder)>;
-
-/// The open files of one volume on all nodes.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct OpenFiles {
-    /// By inode number.
-    pub holders: BTreeMap<u64, Vec<FileHolder>>,
-    pub unknown_nodes: Vec<UnknownNode>,
-}
-
-impl OpenFiles {
-    /// The holders that are guests. Each may appear several times.
-    pub fn guests(&self) -> impl Iterator<Item = (&str, &FileHolder)> {
-        self.holders.values().flatten().filter_map(|holder| Some((holder.guest.as_deref()?, holder)))
-    }
-
-    /// Adds a node's reply, or the reason why there is none.
-    pub fn add(&mut self, node: String, reply: std::result::Result<NodeOpenFiles, String>) {
-        match reply {
-            Ok(open) => {
-                open.into_iter().for_each(|(inode, by)| self.holders.entry(inode).or_default().push(by))
-            }
-            Err(reason) => self.unknown_nodes.push(UnknownNode { node, reason }),
-        }
-    }
-}
 
 pub(super) fn scan(mount_dir: &Path, volume: &str, node: &str) -> Result<NodeOpenFiles> {
     let (mount_point, mut open) = (csv_types::mount_point::of(mount_dir, volume), NodeOpenFiles::new());

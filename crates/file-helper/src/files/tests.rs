@@ -81,7 +81,7 @@ fn nothing_is_deleted_while_a_node_cannot_report() {
 
 #[test]
 fn a_configured_file_is_not_deleted_while_its_volume_cannot_be_inspected() {
-    let ((dir, volume), mut bed) = (volume(), csv_node_tools::testbed::Bed::nodes(1));
+    let ((dir, volume), mut bed) = (volume(), csv_requests::testbed::Bed::nodes(1));
     let image = dir.path().join("a");
     fs::write(&image, "").unwrap();
     bed.machine("web", 1);

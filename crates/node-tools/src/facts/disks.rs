@@ -6,14 +6,14 @@
 //! machine (SATA, USB).
 
 use super::command::Asker;
-use super::{Lun, LunPath, Registrations};
+use super::{Lun, LunPath, NVME, Registrations};
 use csv_lun::reservation::Reservations;
 use csv_lun::{Lun as Device, LunOptions, read_label};
 use csv_sys::child::Output;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::mpsc::channel;
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::thread;
@@ -25,7 +25,6 @@ const READ_LIMIT: Duration = Duration::from_secs(6);
 /// Buses that no other machine reaches.
 const INSIDE: [&str; 3] = ["sata", "ata", "usb"];
 /// lsblk's word for it. The kernel combines the ways by itself.
-const NVME: &str = "nvme";
 /// Serial numbers begin after the page's header.
 const SERIAL_AT: usize = 4;
 
@@ -160,18 +159,6 @@ fn user(device: &Value) -> Option<String> {
         return Some(format!("{kind} device {} uses it", device["name"].as_str().unwrap_or_default()));
     }
     device["children"].as_array()?.iter().find_map(user)
-}
-
-impl Lun {
-    /// The multipath device, or else a path that works.
-    #[must_use]
-    pub fn device(&self) -> Option<PathBuf> {
-        let map = self.paths.iter().find_map(|path| path.multipath.as_ref());
-        let path =
-            || self.paths.iter().find(|path| path.is_working).map(|path| Path::new("/dev").join(&path.disk));
-        let dir = Path::new(if self.transport == NVME { "/dev" } else { "/dev/mapper" });
-        map.map(|map| dir.join(map)).or_else(path)
-    }
 }
 
 /// What is read from one LUN.

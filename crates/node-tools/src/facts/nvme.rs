@@ -1,23 +1,11 @@
 //! The timeouts of this host's NVMe over Fabrics controllers.
 
-use serde::{Deserialize, Serialize};
+use super::NvmeController;
 use std::fs;
 use std::path::Path;
 
 pub(super) const SYSFS: &str = "/sys/class/nvme";
 const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
-
-/// One path to an NVMe subsystem over a fabric.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct NvmeController {
-    /// Such as `nvme0`.
-    pub name: String,
-    /// After this time without a connection the kernel deletes the controller. Absent if it never does.
-    pub ctrl_loss_tmo_s: Option<u32>,
-    /// After this time without a connection I/O fails. Absent if it waits until the controller is deleted.
-    pub fast_io_fail_tmo_s: Option<u32>,
-}
 
 /// The I/O controllers below `sysfs`, sorted by name. PCIe controllers have no such timeouts.
 pub(super) fn controllers(sysfs: &Path) -> Vec<NvmeController> {

@@ -1,9 +1,10 @@
 //! How Proxmox VE is set up on this host, and which nodes of its cluster have the storage plugin.
 
 use super::{ASK_LIMIT, System, lvm};
+use super::{ProxmoxFacts, ProxmoxStorage};
 use csv_file_helper::proxmox::STORAGE_LAYER;
 use csv_sys::child::Output;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::fs;
 
@@ -12,32 +13,6 @@ pub(crate) const MEMBERS: &str = "/etc/pve/.members";
 pub(crate) const VZDUMP_CONFIG: &str = "/etc/vzdump.conf";
 const STORAGE_CONFIG: &str = "/etc/pve/storage.cfg";
 const CONTAINERS: &str = "/etc/pve/local/lxc";
-
-/// Proxmox VE on one host.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ProxmoxFacts {
-    /// The csvfs storages of its cluster.
-    pub storages: Vec<ProxmoxStorage>,
-    /// Are containers assigned to this node?
-    pub has_containers: bool,
-    /// `tmpdir` of `/etc/vzdump.conf`.
-    pub vzdump_tmpdir: Option<String>,
-    /// The patterns of LVM's `global_filter`; absent if they cannot be read.
-    pub lvm_filter: Option<Vec<String>>,
-}
-
-/// An entry of the type csvfs in `storage.cfg`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ProxmoxStorage {
-    /// Its ID.
-    pub name: String,
-    /// Is `csvfs-attach` on?
-    pub attaches_disks: bool,
-    /// Does its content include backups?
-    pub holds_backups: bool,
-}
 
 /// Whether a Proxmox VE node has the plugin, or why that is unknown.
 pub(crate) type HasPlugin = Result<bool, String>;

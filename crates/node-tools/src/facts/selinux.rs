@@ -1,22 +1,11 @@
 //! Whether SELinux lets libvirt's guests open files on volumes, which it labels as FUSE files.
 
-use super::System;
+use super::{LibvirtSelinux, System};
 use csv_vm::libvirt::CONFIG;
-use serde::{Deserialize, Serialize};
 use std::fs;
 
 /// The policy's boolean. It is off by default.
 pub(crate) const BOOLEAN: &str = "virt_use_fusefs";
-
-/// SELinux on a host with libvirt.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct LibvirtSelinux {
-    /// False in permissive mode.
-    pub is_enforcing: bool,
-    /// The current value of the boolean `virt_use_fusefs`.
-    pub allows_fuse: bool,
-}
 
 /// `None` without libvirt, without SELinux, or with a policy that lacks the boolean.
 pub(crate) fn of_libvirt(system: &dyn System) -> Option<LibvirtSelinux> {

@@ -13,12 +13,6 @@ use std::path::{Path, PathBuf};
 const BLOCK_IN_AREA: u64 = 256 << 10;
 const BLOCK_BYTES: usize = 4096;
 
-/// The cluster property that exists until the volume with this ID has passed.
-#[must_use]
-pub fn pending_key(volume: impl std::fmt::Display) -> String {
-    format!("fence-test-pending.{volume}")
-}
-
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// The array rejected the writes on this many paths, and accepted none.

@@ -8,17 +8,19 @@ mod step;
 #[cfg(test)]
 mod tests;
 
-pub use step::{Reply, Step};
+pub use step::perform;
 
-use crate::{node, request};
+use crate::node;
 use anyhow::{Context, Result, bail};
 use csv_cluster::db::ClusterDb;
+use csv_requests::fence_test::{Action, Reply, RunId, Side, Step, Write};
+use csv_requests::request;
 use csv_types::NodeId;
 use csv_types::config::LocalConfig;
 use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use step::{Action, BLOCK_BYTES, RunId, Side, Write};
+use step::BLOCK_BYTES;
 
 /// For one step on another node.
 pub const STEP_LIMIT: Duration = Duration::from_secs(60);
@@ -81,7 +83,7 @@ pub fn run(config: &LocalConfig, db: &ClusterDb, device: &Path, form: Form) -> R
     let others = db.nodes.values().filter(|node| node.name != me && (form == Form::Full || node.is_up()));
     let others: Vec<(NodeId, &str)> = others.map(|node| (node.id, node.name.as_str())).collect();
     let perform = |node: Option<NodeId>, step: Step| match node {
-        None => step.perform(config),
+        None => step::perform(&step, config),
         Some(node) => {
             node::ask_socket(&node::socket(config), request::FenceTest { node, step }, 2 * STEP_LIMIT)
         }

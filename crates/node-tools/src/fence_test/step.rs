@@ -6,173 +6,81 @@
 use anyhow::{Result, bail, ensure};
 use csv_lun::reservation::Reservations;
 use csv_lun::{AlignedBuf, Lun, LunError, LunOptions, array, is_mounted};
+use csv_requests::fence_test::{Action, KEY_PREFIX, Reply, Step, Write};
 use csv_types::LunOffset;
 use csv_types::config::LocalConfig;
-use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// The upper half of every test key: "CSVK".
-const KEY_PREFIX: u64 = 0x4353_564b;
 /// The only block that the test writes.
 const BLOCK_AT: LunOffset = LunOffset(512 << 10);
 pub(super) const BLOCK_BYTES: usize = 4096;
 
-/// One run of the test, which determines its keys.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunId(u32);
-
-/// Which of a run's two keys a node uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Side {
-    /// The node on which the test was started.
-    Tester,
-    Peer,
-}
-
-impl Side {
-    pub(super) fn other(self) -> Side {
-        if self == Side::Tester { Side::Peer } else { Side::Tester }
-    }
-}
-
-impl RunId {
-    pub(super) fn random() -> RunId {
-        RunId(uuid::Uuid::new_v4().as_fields().0 & !1)
-    }
-
-    fn key(self, side: Side) -> u64 {
-        KEY_PREFIX << 32 | u64::from(self.0) | u64::from(side == Side::Peer)
-    }
-
-    fn owns(self, keys: &[u64]) -> bool {
-        !keys.is_empty() && keys.iter().all(|key| key & !1 == self.key(Side::Tester))
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Action {
-    /// Remove the keys of an interrupted test, register and reserve.
-    Begin,
-    /// Look for the device that has this run's keys. That proves it to be the same LUN.
-    Find,
-    Register,
-    /// Fence the other side.
-    Fence,
-    /// Fill the block with this byte, through each path.
-    Write(u8),
-    Read,
-    /// Restore the block, and remove all keys.
-    End(Vec<u8>),
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Step {
-    pub run: RunId,
-    pub side: Side,
-    /// The LUN on the node that performs the step; unused by `Action::Find`.
-    pub device: PathBuf,
-    pub action: Action,
-}
-
-/// What became of a write through one path.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Write {
-    Accepted,
-    /// With a reservation conflict.
-    Rejected,
-    Failed(String),
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Reply {
-    Done,
-    Device(PathBuf),
-    Writes(Vec<(PathBuf, Write)>),
-    Block(Vec<u8>),
-    /// The array did not carry out the fence, and why.
-    NotFenced(String),
-}
-
-impl Step {
-    /// Performs the step on this node. Blocks for as long as the storage does.
-    ///
-    /// # Errors
-    /// The LUN is in use or not visible, or a command fails.
-    pub fn perform(&self, config: &LocalConfig) -> Result<Reply> {
-        let (device, own) = (self.device.as_path(), self.run.key(self.side));
-        let other = self.run.key(self.side.other());
-        match &self.action {
-            Action::Find => return self.find(config).map(Reply::Device),
-            Action::Begin => begin(device, own)?,
-            Action::Register => drop(self.open()?.ensure_registered(own)?),
-            Action::Fence => {
-                let fenced = self.open()?.fence(own, &[other]);
-                return Ok(fenced.map_or_else(|error| Reply::NotFenced(error.to_string()), |_| Reply::Done));
-            }
-            Action::Write(fill) => {
-                let attempt = |path: PathBuf| {
-                    // The run may have ended while the previous path hung.
-                    self.open()?;
-                    Ok(match write_block(&path, own, &[*fill; BLOCK_BYTES]) {
-                        Ok(()) => (path, Write::Accepted),
-                        Err(error) if Lun::is_conflict(&error) => (path, Write::Rejected),
-                        Err(error) => (path, Write::Failed(error.to_string())),
-                    })
-                };
-                return array::paths(device)
-                    .into_iter()
-                    .map(attempt)
-                    .collect::<Result<_>>()
-                    .map(Reply::Writes);
-            }
-            Action::Read => {
-                self.open()?;
-                let mut block = AlignedBuf::new(BLOCK_BYTES);
-                Lun::open(device, LunOptions::default())?.read_at(&mut block, BLOCK_BYTES, BLOCK_AT)?;
-                return Ok(Reply::Block(block[..BLOCK_BYTES].to_vec()));
-            }
-            Action::End(block) => {
-                let lun = self.open()?;
-                lun.ensure_registered(own)?;
-                // Unlike the clear, this aborts what the peer still has in flight.
-                _ = lun.fence(own, &[other]);
-                let restored =
-                    block.as_slice().try_into().map_or(Ok(()), |block| write_block(device, own, block));
-                lun.clear(own)?;
-                restored?;
-            }
+/// Performs the step on this node. Blocks for as long as the storage does.
+///
+/// # Errors
+/// The LUN is in use or not visible, or a command fails.
+pub fn perform(step: &Step, config: &LocalConfig) -> Result<Reply> {
+    let (device, own) = (step.device.as_path(), step.run.key(step.side));
+    let other = step.run.key(step.side.other());
+    match &step.action {
+        Action::Find => return find(step, config).map(Reply::Device),
+        Action::Begin => begin(device, own)?,
+        Action::Register => drop(open(step)?.ensure_registered(own)?),
+        Action::Fence => {
+            let fenced = open(step)?.fence(own, &[other]);
+            return Ok(fenced.map_or_else(|error| Reply::NotFenced(error.to_string()), |_| Reply::Done));
         }
-        Ok(Reply::Done)
-    }
-
-    fn open(&self) -> Result<Reservations> {
-        let lun = open_unused(&self.device)?;
-        ensure!(
-            self.run.owns(&lun.read_keys()?.keys),
-            "another host or test has changed the keys of the LUN"
-        );
-        Ok(lun)
-    }
-
-    fn find(&self, config: &LocalConfig) -> Result<PathBuf> {
-        let has_keys = |device: &&PathBuf| {
-            Reservations::open(device)
-                .and_then(|lun| lun.read_keys())
-                .is_ok_and(|found| self.run.owns(&found.keys))
-        };
-        if let Some(device) = config.luns.values().find(has_keys) {
-            return Ok(device.clone());
+        Action::Write(fill) => {
+            let attempt = |path: PathBuf| {
+                // The run may have ended while the previous path hung.
+                open(step)?;
+                Ok(match write_block(&path, own, &[*fill; BLOCK_BYTES]) {
+                    Ok(()) => (path, Write::Accepted),
+                    Err(error) if Lun::is_conflict(&error) => (path, Write::Rejected),
+                    Err(error) => (path, Write::Failed(error.to_string())),
+                })
+            };
+            return array::paths(device).into_iter().map(attempt).collect::<Result<_>>().map(Reply::Writes);
         }
-        let scanned = if config.scan_luns { crate::facts::luns() } else { Vec::new() };
-        let found = scanned
-            .iter()
-            .find(|lun| lun.registrations.as_ref().is_some_and(|found| self.run.owns(&found.keys)));
-        found.and_then(crate::facts::Lun::device).ok_or_else(|| anyhow::anyhow!("it does not see the LUN"))
+        Action::Read => {
+            open(step)?;
+            let mut block = AlignedBuf::new(BLOCK_BYTES);
+            Lun::open(device, LunOptions::default())?.read_at(&mut block, BLOCK_BYTES, BLOCK_AT)?;
+            return Ok(Reply::Block(block[..BLOCK_BYTES].to_vec()));
+        }
+        Action::End(block) => {
+            let lun = open(step)?;
+            lun.ensure_registered(own)?;
+            // Unlike the clear, this aborts what the peer still has in flight.
+            _ = lun.fence(own, &[other]);
+            let restored =
+                block.as_slice().try_into().map_or(Ok(()), |block| write_block(device, own, block));
+            lun.clear(own)?;
+            restored?;
+        }
     }
+    Ok(Reply::Done)
+}
+
+fn open(step: &Step) -> Result<Reservations> {
+    let lun = open_unused(&step.device)?;
+    ensure!(step.run.owns(&lun.read_keys()?.keys), "another host or test has changed the keys of the LUN");
+    Ok(lun)
+}
+
+fn find(step: &Step, config: &LocalConfig) -> Result<PathBuf> {
+    let has_keys = |device: &&PathBuf| {
+        Reservations::open(device)
+            .and_then(|lun| lun.read_keys())
+            .is_ok_and(|found| step.run.owns(&found.keys))
+    };
+    if let Some(device) = config.luns.values().find(has_keys) {
+        return Ok(device.clone());
+    }
+    let scanned = if config.scan_luns { crate::facts::luns() } else { Vec::new() };
+    let found =
+        scanned.iter().find(|lun| lun.registrations.as_ref().is_some_and(|found| step.run.owns(&found.keys)));
+    found.and_then(crate::facts::Lun::device).ok_or_else(|| anyhow::anyhow!("it does not see the LUN"))
 }
 
 fn open_unused(device: &Path) -> Result<Reservations> {
@@ -208,6 +116,7 @@ fn write_block(path: &Path, key: u64, bytes: &[u8; BLOCK_BYTES]) -> Result<(), L
 #[cfg(test)]
 mod tests {
     use super::*;
+    use csv_requests::fence_test::{RunId, Side};
 
     #[test]
     fn only_a_lun_with_the_keys_of_this_run_is_touched() {
@@ -215,8 +124,10 @@ mod tests {
         let device = dir.path().join("lun");
         std::fs::write(&device, vec![9; 1 << 20]).unwrap();
         let step = |run, action| {
-            Step { run: RunId(run), side: Side::Tester, device: device.clone(), action }
-                .perform(&LocalConfig::default())
+            perform(
+                &Step { run: RunId(run), side: Side::Tester, device: device.clone(), action },
+                &LocalConfig::default(),
+            )
         };
         assert!(step(2, Action::Write(1)).is_err(), "no test has begun");
         step(2, Action::Begin).unwrap();

@@ -232,8 +232,8 @@ impl Exclusive<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testbed::{Bed, n};
     use csv_cluster::db::Command;
+    use csv_requests::testbed::{Bed, n};
 
     #[test]
     fn the_wait_covers_self_fencing_that_is_longer_than_a_lease() {

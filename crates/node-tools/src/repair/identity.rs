@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_foreign_file_system_is_labeled_only_when_confirmed() {
-        let mut bed = crate::testbed::Bed::nodes(1);
+        let mut bed = csv_requests::testbed::Bed::nodes(1);
         bed.volume("V", 1);
         let volume = &bed.db.volumes["V"];
         let uuid = Uuid::from_u128(1);

@@ -160,7 +160,7 @@ fn words(change: Change) -> &'static str {
 mod tests {
     use super::*;
     use crate::repair::Condition;
-    use crate::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     #[test]
     fn a_vm_is_named_if_its_image_has_changed_or_is_missing() {

@@ -1,7 +1,7 @@
 use super::*;
-use crate::testbed::Bed;
 use csv_api_client::model::PlannedMove;
 use csv_cluster::db::NodeState;
+use csv_requests::testbed::Bed;
 use serde_json::json;
 
 /// A healthy cluster as n1 reports it. All nodes have direct I/O to the volume V.

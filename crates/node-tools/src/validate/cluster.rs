@@ -2,9 +2,9 @@
 
 use super::report::{Run, Verdict, failed, graded, passed, warning};
 use super::{compare, setup};
-use crate::check::{ClosedPort, ClusterFacts, LinkFacts, LunFacts, NodeFacts};
 use csv_api_client::model::ClusterStatus;
 use csv_cluster::db::{ClusterDb, VolumeState};
+use csv_requests::check::{ClosedPort, ClusterFacts, LinkFacts, LunFacts, NodeFacts};
 use csv_types::config::PORTS_PER_VOLUME;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -260,7 +260,7 @@ fn served(addr: IpAddr, port: u16, who: &str) -> Verdict {
 mod tests {
     use super::super::report::Outcome;
     use super::*;
-    use crate::check::{PeerFacts, VolumeFacts};
+    use csv_requests::check::{PeerFacts, VolumeFacts};
     use csv_types::NodeId;
 
     fn good(rtt_us: u64, beats_by_tcp: bool) -> LinkFacts {

@@ -4,8 +4,8 @@
 use super::RESTART;
 use super::report::{Run, Verdict, failed, passed, warning};
 use super::setup::{DUPLICATE_NEXT, by_verdict, difference, may_be_shared, name_of, without_reservations};
-use crate::check::NodeFacts;
 use crate::facts::{HostFacts, Initiator, InitiatorKind, Lun};
+use csv_requests::check::NodeFacts;
 use std::collections::{BTreeMap, BTreeSet};
 
 const AREA: &str = "storage of all nodes";

@@ -16,14 +16,14 @@ mod report;
 mod setup;
 mod storage;
 
-use crate::check::ClusterFacts;
 use crate::facts::Asker;
 use crate::node;
 use crate::node::NotStarted;
-use crate::request;
 use anyhow::{Context, bail};
 use csv_api_client::text::rfc3339;
 use csv_cluster::db::{ClusterDb, Settings};
+use csv_requests::check::ClusterFacts;
+use csv_requests::request;
 use csv_types::config::{LocalConfig, NodeFile};
 pub use report::Check;
 use report::{Outcome, Run, failed, passed, warning};

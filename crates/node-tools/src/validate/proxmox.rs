@@ -125,7 +125,7 @@ mod tests {
     use crate::fake_host::FakeHost;
     use crate::setup::proxmox::firewall::CONFIG;
     use crate::setup::proxmox::firewall::tests::{COMPLETE, traffic};
-    use crate::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     fn outcomes(verdicts: &[Verdict]) -> Vec<Outcome> {
         verdicts.iter().map(|verdict| verdict.outcome).collect()

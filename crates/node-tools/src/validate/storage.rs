@@ -4,7 +4,6 @@
 use super::fencing::Fencing;
 use super::report::{Outcome, Run, Verdict, failed, graded, passed, skipped, warning};
 use super::setup::DUPLICATE_NEXT;
-use crate::check::ClusterFacts;
 use crate::facts::{Lun as HostLun, try_run};
 use csv_cluster::agent::NO_ABORT_WAIT_MS;
 use csv_cluster::db::{ClusterDb, Volume, parse_own_key};
@@ -13,6 +12,7 @@ use csv_lun::reservation::check::{self, CheckResult};
 use csv_lun::reservation::{Capabilities, Holder, Reservations};
 use csv_lun::{Lun, LunOptions, is_mounted, read_label};
 use csv_ondisk::Label;
+use csv_requests::check::ClusterFacts;
 use csv_sys::child::RunError;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -410,7 +410,7 @@ mod tests {
             let lun = HostLun { wwid: "naa.6001".into(), registrations, ..HostLun::default() };
             let host =
                 crate::facts::HostFacts { boot_id: name.into(), luns: vec![lun], ..Default::default() };
-            crate::check::NodeFacts {
+            csv_requests::check::NodeFacts {
                 node: NodeId(1),
                 name: name.into(),
                 version: String::new(),

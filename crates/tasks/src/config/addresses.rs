@@ -278,7 +278,7 @@ pub(crate) fn make_unique(db: &ClusterDb, name: &str, properties: &mut Propertie
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     fn vm(settings: &[(&str, &str)]) -> Properties {
         let base = [("disk", "/a"), ("nic", "tap,bridge=br0"), ("cloud_init", "true")];

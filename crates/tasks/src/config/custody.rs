@@ -194,7 +194,7 @@ pub(crate) fn is_plan_awaiting(db: &ClusterDb, view: &GroupView, plan: &Plan) ->
 mod tests {
     use super::*;
     use crate::sites::state::alerts;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     #[test]
     fn a_released_vm_is_shown_as_far_as_the_other_site_has_confirmed() {

@@ -257,7 +257,7 @@ pub fn plan(db: &ClusterDb, template: &Resource, order: &Deployment) -> Result<P
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     #[test]
     fn addresses_stay_in_their_network_and_skip_the_gateway() {

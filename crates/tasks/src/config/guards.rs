@@ -108,7 +108,7 @@ pub fn overriding(db: &ClusterDb, view: &GroupView) -> Vec<Command> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     #[test]
     fn a_guard_needs_no_schedule_and_ends_only_by_command_or_with_its_vm() {

@@ -104,7 +104,7 @@ pub fn chains(vms: Vec<RosterVm>) -> Vec<Vec<RosterVm>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     #[test]
     fn only_running_vms_with_a_start_order_move_together() {

@@ -606,7 +606,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_schedule_for_all_vms_follows_new_and_removed_ones() {
-        let (mut bed, mut definition) = (csv_node_tools::testbed::Bed::nodes(1), hourly().definition);
+        let (mut bed, mut definition) = (csv_requests::testbed::Bed::nodes(1), hourly().definition);
         definition.spec.all_vms = Some(true);
         bed.db
             .properties

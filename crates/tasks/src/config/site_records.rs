@@ -160,7 +160,7 @@ impl Origin {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     #[test]
     fn the_records_of_level_11_are_read() {

@@ -5,7 +5,7 @@ use crate::node::testbed::{Node, root};
 use crate::runner::steps::Recovery;
 use csv_cluster::db::operation::{Ending, Stage};
 use csv_cluster::db::{Command, Operation, OperationChange};
-use csv_node_tools::testbed::Bed;
+use csv_requests::testbed::Bed;
 use serde_json::{Value, json};
 use std::sync::Arc;
 

@@ -11,7 +11,7 @@ use csv_cluster::db::record::{Damaged, Key};
 use csv_cluster::db::{Applied, ClusterDb, Command, Refused};
 use csv_cluster::db::{Batch, Claim, Operations};
 use csv_cluster::groups::manager::GroupView;
-use csv_node_tools::request::{self, Ask, ClusterReply, ClusterRequest};
+use csv_requests::request::{self, Ask, ClusterReply, ClusterRequest};
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
 use csv_vm::reply::GuestStatus;
@@ -186,7 +186,7 @@ impl dyn Backend {
     /// Marks the present in the history of a VM or volume.
     pub fn mark(&self, id: uuid::Uuid, kind: csv_api_client::model::MarkKind) {
         let Ok(view) = self.view() else { return };
-        let record = csv_node_tools::history::Record::at(view.now_unix_ms).marked(kind);
+        let record = csv_history::Record::at(view.now_unix_ms).marked(kind);
         let _reported_with_the_samples = self.ledger().history.add(id, record);
     }
 

@@ -5,7 +5,7 @@ use crate::{Backend, Ledger, Result};
 use csv_api_client::model::{ClusterStatus, Problem};
 use csv_cluster::db::{Applied, ClusterDb, Command};
 use csv_cluster::groups::manager::GroupView;
-use csv_node_tools::request::{ClusterReply, ClusterRequest};
+use csv_requests::request::{ClusterReply, ClusterRequest};
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
 use csv_types::{snapshot, subvolume};

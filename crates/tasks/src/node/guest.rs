@@ -145,7 +145,7 @@ fn boot_id(status: Option<GuestStatus>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
     use serde_json::json;
 
     #[test]
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn a_halted_guest_is_recognised_with_its_reason() {
-        let mut bed = csv_node_tools::testbed::Bed::nodes(1);
+        let mut bed = csv_requests::testbed::Bed::nodes(1);
         bed.machine("web", 1);
         let mut web = bed.db.resources["web"].clone();
         let halt = |web: &Resource, status: &str, why: Option<&str>| {

@@ -33,7 +33,7 @@ pub struct Ledger {
     pub(crate) stalled: Mutex<std::collections::BTreeSet<String>>,
     /// The API gives it the list of records when it starts.
     pub records: Mutex<RecordCheck>,
-    pub history: csv_node_tools::history::History,
+    pub history: csv_history::History,
     pub helpers: super::worker::Helpers,
 }
 

@@ -113,7 +113,7 @@ pub fn uuid(text: &str) -> crate::Result<uuid::Uuid> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     #[test]
     fn errors_tell_what_there_is() {

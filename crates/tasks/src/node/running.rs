@@ -8,7 +8,7 @@ use csv_api_client::model::{Advice, ClusterStatus, Problem};
 use csv_cluster::db::operation::{Failure, Hold, Stage};
 use csv_cluster::db::{Batch, Claim, ClusterDb, Command, Operation, OperationChange};
 use csv_cluster::groups::manager::GroupView;
-use csv_node_tools::request::{self, ClusterRequest};
+use csv_requests::request::{self, ClusterRequest};
 use csv_types::admin::{Answer, Request};
 use csv_types::config::LocalConfig;
 use csv_types::snapshot::Owner;
@@ -131,8 +131,7 @@ impl Running {
 
     pub fn show(&self, progress: String, percent: Option<u8>) {
         let mut live = self.live.lock();
-        let rate =
-            live.bytes_per_s.map(|bytes| format!("{}/s of I/O", csv_node_tools::terminal::size(bytes)));
+        let rate = live.bytes_per_s.map(|bytes| format!("{}/s of I/O", indicatif::BinaryBytes(bytes)));
         let left = live.pace.observe(Instant::now(), percent);
         let parts = [Some(shortened(&progress, TEXT_BYTES_MAX)), rate, left].into_iter().flatten();
         (live.progress, live.percent) = (Vec::from_iter(parts).join(", "), percent);

@@ -6,7 +6,7 @@ use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, Role, Task, TaskState};
 use csv_cluster::db::operation::Ending;
 use csv_cluster::db::{ClusterDb, Command, Operation, OperationChange};
-use csv_node_tools::request;
+use csv_requests::request;
 use std::collections::BTreeMap;
 
 /// What an administrator can do about a blocked task.

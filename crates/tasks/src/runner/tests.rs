@@ -6,7 +6,7 @@ use super::*;
 use crate::adoption;
 use crate::node::testbed::{Node, root};
 use csv_api_client::model::TaskState;
-use csv_node_tools::testbed::Bed;
+use csv_requests::testbed::Bed;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

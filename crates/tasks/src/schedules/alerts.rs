@@ -154,7 +154,7 @@ mod tests {
     const HOUR_MS: u64 = 3_600_000;
 
     fn kinds(plan: &Plan, now: u64) -> Vec<AlertKind> {
-        of_member(&csv_node_tools::testbed::Bed::nodes(1).db, plan, now)
+        of_member(&csv_requests::testbed::Bed::nodes(1).db, plan, now)
             .iter()
             .map(|alert| alert.kind)
             .collect()

@@ -12,7 +12,7 @@ use crate::snapshots::sets::tests::part;
 use csv_api_client::model::{Retention, ScheduleSpec};
 use csv_cluster::db::Command;
 use csv_file_helper::backup::Listed;
-use csv_node_tools::testbed::Bed;
+use csv_requests::testbed::Bed;
 use csv_types::snapshot::{Owner, VmLabel};
 use rand::rngs::StdRng;
 use rand::seq::IndexedMutRandom as _;

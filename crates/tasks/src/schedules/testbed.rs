@@ -9,8 +9,8 @@ use crate::{Backend, Result, runner};
 use csv_api_client::model::{Change, ClusterStatus, Problem, TaskState};
 use csv_cluster::db::ClusterDb;
 use csv_cluster::groups::manager::GroupView;
-use csv_node_tools::request::{ClusterReply, ClusterRequest};
-use csv_node_tools::testbed::Bed;
+use csv_requests::request::{ClusterReply, ClusterRequest};
+use csv_requests::testbed::Bed;
 use csv_types::admin::{self, Answer};
 use csv_types::config::{LocalConfig, NodeFile};
 use csv_types::snapshot::{Reply, Request, Snapshot};
@@ -133,7 +133,7 @@ impl Backend for Leader {
             return request.reply_from(Value::Null).map_err(Problem::internal);
         };
         let mut bed = self.bed.lock();
-        let envelope = ask.command.by(csv_node_tools::testbed::n(1), bed.view().now_unix_ms);
+        let envelope = ask.command.by(csv_requests::testbed::n(1), bed.view().now_unix_ms);
         bed.db.apply(&envelope).map(|applied| ClusterReply::Command(applied.into())).map_err(crate::refusal)
     }
 

@@ -14,7 +14,7 @@ use crate::vms::undo_snapshot::UndoSnapshot;
 use crate::{Backend, Result, runner};
 use csv_api_client::model::{Problem, ScheduleSpec};
 use csv_cluster::db::{Command, OperationChange, Operations};
-use csv_node_tools::testbed::{Bed, n};
+use csv_requests::testbed::{Bed, n};
 use csv_types::snapshot::{Label, Owner, Reply, Request, Snapshot};
 use serde_json::json;
 use std::sync::Arc;

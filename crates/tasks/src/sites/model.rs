@@ -14,7 +14,7 @@ use csv_api_client::model::{FailoverAction, SiteFailover, SiteRoster, TakenVms};
 use csv_cluster::db::{Command, Resource};
 use csv_cluster::groups::manager::GroupView;
 use csv_cluster::groups::site_watch::{self, Watch, watch_key};
-use csv_node_tools::testbed::Bed;
+use csv_requests::testbed::Bed;
 use csv_types::snapshot::{VmLabel, VmPart};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};

@@ -322,7 +322,7 @@ mod tests {
         (now_unix_ms, quorum_age_ms): (u64, u64),
         order: &SiteFailover,
     ) -> (Contact, bool) {
-        let mut bed = csv_node_tools::testbed::Bed::nodes(1);
+        let mut bed = csv_requests::testbed::Bed::nodes(1);
         for stopped_unix_ms in report.into_iter() {
             let vm = RosterVm { id: Uuid::from_u128(1).to_string(), stopped_unix_ms, ..RosterVm::default() };
             let roster = csv_api_client::model::SiteRoster {

@@ -201,7 +201,7 @@ mod tests {
     use super::*;
     use crate::snapshots::sets::tests::part;
     use csv_api_client::model::SnapshotVm;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     #[test]
     fn a_wrong_date_displaces_no_replica() {

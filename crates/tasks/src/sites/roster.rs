@@ -210,7 +210,7 @@ pub fn accept(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     #[test]
     fn only_one_site_keeps_a_vm_whatever_the_counts_are() {

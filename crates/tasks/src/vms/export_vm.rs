@@ -103,7 +103,7 @@ fn runs_on(db: &ClusterDb, of: &Resource) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     #[test]
     fn only_a_guest_of_libvirt_that_runs_goes_back() {

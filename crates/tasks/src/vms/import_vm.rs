@@ -14,7 +14,7 @@ use anyhow::bail;
 use csv_api_client::model::{GroupSpec, Problem, ResourceSpec};
 use csv_cluster::db::{Claim, ClusterDb, Command, ResourceChange};
 use csv_file_helper::files::{Intent, Subject};
-use csv_node_tools::libvirt::Domain;
+use csv_file_helper::libvirt::Domain;
 use csv_types::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -158,7 +158,7 @@ fn new_resource(of: &Domain, group: &str, node: &str) -> ResourceSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::{Bed, n};
+    use csv_requests::testbed::{Bed, n};
     use csv_resource_api::api::{ResourceType as _, check_properties};
 
     fn guest(name: &str) -> Domain {

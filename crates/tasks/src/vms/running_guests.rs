@@ -6,7 +6,8 @@ use crate::{Backend, Result};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{FileHolder, Problem, Remedy};
 use csv_cluster::db::Volume;
-use csv_node_tools::{request, services};
+use csv_file_helper::services;
+use csv_requests::request;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -13,7 +13,7 @@ use csv_api_client::model::Problem;
 use csv_api_client::model::ProblemKind;
 use csv_cluster::db::{Access, Claim, ClusterDb, Resource, Volume};
 use csv_file_helper::files::{EarlierSnapshot, Intent, Known, Operation, Recorded, Subject, Usage, User};
-use csv_node_tools::request;
+use csv_requests::request;
 use csv_vm::files::may_have_backing_files;
 use std::path::PathBuf;
 

@@ -7,14 +7,13 @@ use crate::node::programs;
 use crate::runner::kind::{Kind, Step};
 use crate::runner::steps::{Flow, interruption};
 use crate::runner::tasks;
+use crate::volumes::lun_use::LunUse;
 use crate::{Backend, LOOK_EVERY, Result, Running, volumes};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Problem, Remedy, VolumeFormat};
 use csv_api_client::text::word;
 use csv_cluster::db::{Claim, Command, VolumeState};
-use csv_node_tools::fence_test::deferred;
-use csv_node_tools::lun_use::LunUse;
-use csv_node_tools::request;
+use csv_requests::request;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -155,7 +154,9 @@ impl Format {
         match read_reply(&outputs) {
             Ok(mut label) => {
                 if label["fence_test_passed"] == false && !self.spec.without_reservations {
-                    let key = deferred::pending_key(label["volume_id"].as_str().unwrap_or_default());
+                    let key = csv_cluster::db::volume::health::fence_test_key(
+                        label["volume_id"].as_str().unwrap_or_default(),
+                    );
                     task.commit_with([Command::Property { key, value: Some(self.name.clone()) }]);
                     let shown = label["fence_test"].as_str().unwrap_or_default();
                     label["fence_test"] =

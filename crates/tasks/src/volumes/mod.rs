@@ -3,6 +3,7 @@
 pub(crate) mod blocks;
 pub mod format;
 pub mod grow;
+pub mod lun_use;
 pub mod new_file;
 pub(crate) mod room;
 pub(crate) mod sharing;

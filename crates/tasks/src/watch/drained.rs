@@ -126,7 +126,7 @@ impl Guests {
 mod tests {
     use super::*;
     use csv_cluster::db::GroupState;
-    use csv_node_tools::testbed::{Bed, n};
+    use csv_requests::testbed::{Bed, n};
     use serde_json::json;
 
     fn status(boot: &'static str) -> impl Fn(&str) -> Option<GuestStatus> {

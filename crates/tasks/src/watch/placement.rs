@@ -3,8 +3,8 @@
 use crate::{Backend, Result};
 use csv_api_client::model::Movement;
 use csv_cluster::db::{ClusterDb, Group, GroupState};
-use csv_node_tools::groups::MoveProgress;
-use csv_node_tools::request;
+use csv_requests::groups::MoveProgress;
+use csv_requests::request;
 use std::collections::BTreeMap;
 
 /// What the start of each group without an owner is waiting for.

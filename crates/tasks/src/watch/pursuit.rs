@@ -9,7 +9,7 @@ use crate::{Backend, LOOK_EVERY, Result, Running};
 use csv_api_client::model::ProblemKind;
 use csv_api_client::model::{Awaited, Problem};
 use csv_cluster::db::{ClusterDb, Command, Event, EventKind, Group, Level, MoveKind};
-use csv_node_tools::request;
+use csv_requests::request;
 use std::time::Instant;
 
 pub const BOOTS_UNKNOWN: &str =
@@ -195,7 +195,7 @@ fn check_fit(node: &dyn Backend, db: &ClusterDb, group: &Group, to: csv_types::N
 mod tests {
     use super::*;
     use csv_cluster::db::{Command, NewEvent};
-    use csv_node_tools::testbed::Bed;
+    use csv_requests::testbed::Bed;
 
     #[test]
     fn what_was_noted_about_the_group_since_the_order_is_told() {
@@ -227,7 +227,7 @@ mod tests {
         let told = |goal| -> Vec<String> {
             noted(&bed.db, &watch(goal)).map(|event| event.message.clone()).collect()
         };
-        let moved = told(Goal::Moved(csv_node_tools::testbed::n(2)));
+        let moved = told(Goal::Moved(csv_requests::testbed::n(2)));
         assert_eq!(moved, ["it is saved and resumed", "its disk is slow", "it is partial"]);
         assert_eq!(told(Goal::Offline), ["its disk is slow"]);
         assert_eq!(told(Goal::Online), ["its disk is slow", "it is partial"]);

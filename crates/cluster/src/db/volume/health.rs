@@ -63,6 +63,12 @@ pub fn repair_refusal(db: &ClusterDb, volume: &str) -> Option<String> {
     ))
 }
 
+/// The cluster property that exists until the volume with this ID has passed its deferred fence test.
+#[must_use]
+pub fn fence_test_key(volume: impl std::fmt::Display) -> String {
+    format!("fence-test-pending.{volume}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

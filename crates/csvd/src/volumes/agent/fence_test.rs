@@ -22,7 +22,13 @@ pub(super) fn before_registration(
     let (cluster, me, pending) = {
         let db = local.db.read();
         let volume = db.volumes.get(name).map(|volume| volume.id);
-        (db.id, local.me(), volume.filter(|id| db.properties.contains_key(&deferred::pending_key(id))))
+        (
+            db.id,
+            local.me(),
+            volume.filter(|id| {
+                db.properties.contains_key(&csv_cluster::db::volume::health::fence_test_key(id))
+            }),
+        )
     };
     let Some(volume) = pending else { return Ok(()) };
     let key = reservation_key(cluster, me, generation);
@@ -42,7 +48,10 @@ pub(super) fn before_registration(
                 "fence test passed: the array rejected this node's unregistered writes on {paths} path(s)"
             );
             local.event(name, "reservation", text);
-            let passed = Command::Property { key: deferred::pending_key(volume), value: None };
+            let passed = Command::Property {
+                key: csv_cluster::db::volume::health::fence_test_key(volume),
+                value: None,
+            };
             let _repeated_later = proposer.propose_blocking(passed, LIMIT);
         }
         Ok(Verdict::Open) => {}

@@ -42,7 +42,7 @@ pub(super) fn cancel_move(db: &ClusterDb, name: &str, status: &RoleStatus, me: N
 #[cfg(test)]
 mod tests {
     use super::*;
-    use csv_node_tools::testbed::{Bed, n};
+    use csv_requests::testbed::{Bed, n};
 
     #[test]
     fn a_late_report_neither_replaces_nor_clears_other_damage() {

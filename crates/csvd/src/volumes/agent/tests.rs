@@ -10,7 +10,7 @@ use csv_cluster::agent::NO_ABORT_WAIT_MS;
 use csv_cluster::db::{Command, MemberState, Volume, VolumeState, reservation_key};
 use csv_cluster::failover::NodeReport;
 use csv_cluster::timers::Timers;
-use csv_node_tools::testbed::{Bed, n};
+use csv_requests::testbed::{Bed, n};
 use csv_types::admin::RoleKind;
 use csv_types::{Epoch, VolumeId};
 use fakes::{Action, Fake, World};

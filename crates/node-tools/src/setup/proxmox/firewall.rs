@@ -239,8 +239,8 @@ fn contains<'a>(entries: impl Iterator<Item = &'a str>, address: IpAddr) -> bool
 pub(crate) mod tests {
     use super::*;
     use crate::fake_host::FakeHost;
-    use crate::testbed::{Bed, n};
     use csv_cluster::networks::addresses_key;
+    use csv_requests::testbed::{Bed, n};
 
     /// As Proxmox VE writes it, for the nodes of `Bed::nodes(2)`.
     pub(crate) const COMPLETE: &str = include_str!("../../facts/samples/cluster.fw");

@@ -12,7 +12,7 @@ pub mod progress;
 mod report;
 
 use csv_cluster::db::{ClusterDb, EventKind, Group, GroupState, Resource, ResourceState, ResourceStatus};
-use csv_node_tools::groups::MoveProgress;
+use csv_requests::groups::MoveProgress;
 use csv_types::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;

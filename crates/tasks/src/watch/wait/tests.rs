@@ -3,7 +3,7 @@
 use super::*;
 use crate::node::names::MACHINE;
 use csv_cluster::db::{Command, MoveCause, MoveKind};
-use csv_node_tools::testbed::{Bed, n};
+use csv_requests::testbed::{Bed, n};
 
 /// A watch, and how far the time is.
 struct Watched {

@@ -156,8 +156,8 @@ requests! {
     /// What another node has recorded of VMs or volumes.
     History {
         node: csv_types::NodeId,
-        query: crate::history::Query,
-    } -> crate::history::Reply;
+        query: csv_history::Query,
+    } -> csv_history::Reply;
     /// As `CatchUp`, for a read: it gives up soon, and at once if the leader is not heard.
     CatchUpBriefly {} -> ();
     /// Remove a volume that is offline, and free its LUN. Answered with what is left undone, in words.
@@ -206,7 +206,7 @@ requests! {
         volume: String,
         /// How long to wait for each node.
         limit: std::time::Duration,
-    } -> csv_file_helper::files::OpenFiles;
+    } -> crate::open_files::OpenFiles;
     /// What every node sees of the others and of its LUNs.
     Check {} -> ClusterFacts;
     /// Perform one step of a fence test on another node.

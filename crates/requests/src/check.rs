@@ -15,10 +15,10 @@ pub enum NodeRequest {
     Applied,
     /// How far have the tasks come that the node drives? Answered with their progress, by ID.
     Progress,
-    /// Answered with [`crate::history::Reply`], or why the node cannot read its history.
-    History { query: crate::history::Query },
-    /// Answered with [`crate::history::CopyReply`], or why the node cannot keep the copy.
-    HistoryCopy { request: crate::history::CopyRequest },
+    /// Answered with [`csv_history::Reply`], or why the node cannot read its history.
+    History { query: csv_history::Query },
+    /// Answered with [`csv_history::CopyReply`], or why the node cannot keep the copy.
+    HistoryCopy { request: csv_history::CopyRequest },
     /// What time is it there? Answered with [`Pong`], at once.
     Ping,
     /// Everything. Answered with [`NodeFacts`].
@@ -33,7 +33,7 @@ pub enum NodeRequest {
         /// Its name.
         volume: String,
     },
-    /// Which files of a volume are open on the node? Answered with [`csv_file_helper::files::NodeOpenFiles`], or why the node cannot tell.
+    /// Which files of a volume are open on the node? Answered with [`crate::open_files::NodeOpenFiles`], or why the node cannot tell.
     OpenFiles { volume: String, limit: std::time::Duration },
     /// Does the LUN of a volume answer the node? Answered with true or false, within seconds.
     ReadsLun {

@@ -1,7 +1,7 @@
 //! The shares, applications and other services that run from a volume, for the commands that would take it away.
 
+use crate::files::OpenFiles;
 use csv_cluster::db::{ClusterDb, Resource, ResourceState, VolumeState};
-use csv_file_helper::files::OpenFiles;
 use csv_vm::files::Locator;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -69,8 +69,8 @@ pub fn running_from(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testbed::Bed;
     use csv_api_client::model::FileHolder;
+    use csv_requests::testbed::Bed;
 
     #[test]
     fn running_services_are_found_by_their_paths_links_and_open_files() {

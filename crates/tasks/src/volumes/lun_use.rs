@@ -106,8 +106,8 @@ fn resource_on(config: &LocalConfig, db: &ClusterDb, device: &Path) -> Option<St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testbed::Bed;
     use csv_cluster::db::volume::health::sign_key;
+    use csv_requests::testbed::Bed;
     use csv_types::Epoch;
 
     #[test]
