@@ -52,9 +52,7 @@ fn main() -> Result<()> {
     // Each fuser session allocates a buffer of 16 MiB, and uses a page or two of it.
     csv_lun::sys::map_large_allocations();
     let args = Args::parse();
-    let filter = tracing_subscriber::EnvFilter::try_from_default_env()
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info,fuser=off,h2=warn"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    csv_sys::log::init("RUST_LOG", "info,fuser=off,h2=warn");
     if args.successor && !app::successor::wait(read_config(&args.config), &args.volume)? {
         return Ok(());
     }

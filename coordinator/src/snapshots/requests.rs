@@ -9,11 +9,14 @@ use crate::request::{Call, Done, Fail};
 use csv_proto::{Data, SnapshotCall, reply};
 use csv_types::snapshot::{Envelope, RefusalKind, Reply, Request};
 use rustix::io::Errno;
+use tracing::Instrument;
 
 pub(crate) async fn serve(service: &Snapshots, call: &Call, op: SnapshotCall) -> Result<Done, Fail> {
-    let Envelope { request, job, task } =
+    let Envelope { request, job, task, span } =
         serde_json::from_slice(&op.request_json).map_err(|_| Errno::NOSYS)?;
-    let reply = match run(Caller { service, call, job, task }, request).await {
+    let span = csv_sys::log::span(span);
+    tracing::debug!(parent: &span, ?request, "snapshot request");
+    let reply = match run(Caller { service, call, job, task }, request).instrument(span).await {
         Ok(reply) => reply,
         Err(Error::Refused(refusal)) => Reply::Refused(refusal),
         Err(Error::Failed(fail)) if fail.errno == Errno::NOSPC => Reply::Refused(

@@ -21,7 +21,8 @@ fn end_task(rig: &Rig) {
 
 fn for_task(node: &Node, request: Request) -> Result<Reply, Refusal> {
     let read_only = request.is_read_only();
-    let request_json = serde_json::to_vec(&Envelope { request, job: None, task: Some(TASK) }).unwrap().into();
+    let request_json =
+        serde_json::to_vec(&Envelope { request, job: None, task: Some(TASK), span: None }).unwrap().into();
     decode(node.call(Op::Snapshot(SnapshotCall { request_json, read_only })))
 }
 

@@ -26,7 +26,8 @@ fn aged(rig: &Rig, node: &Node, name: &str) -> FileId {
 }
 
 fn poll(node: &Node, request: &Request, job: u128) -> Result<Reply, Refusal> {
-    let envelope = Envelope { request: request.clone(), job: Some(Uuid::from_u128(job)), task: None };
+    let envelope =
+        Envelope { request: request.clone(), job: Some(Uuid::from_u128(job)), task: None, span: None };
     let request_json = serde_json::to_vec(&envelope).unwrap().into();
     decode(node.call(Op::Snapshot(SnapshotCall { request_json, read_only: request.is_read_only() })))
 }

@@ -389,7 +389,6 @@ async fn serve(
     let own = api.clone();
     let work = move || {
         let _slot = slot;
-        let _span = tracing::info_span!("request", id = %uuid::Uuid::new_v4(), route = route.at).entered();
         let call = admit(own, peer, route, &parts, &names)?;
         let is_current = !route.needs_current_state() || call.node().ask(CatchUpBriefly {}).is_ok();
         let holds = |()| call.revision.map_or(Ok(()), |_| call.fresh_db().map(drop));
@@ -398,7 +397,11 @@ async fn serve(
             .and_then(|()| crate::records::check(call.node(), route.at));
         let mut reply =
             checked.and_then(|()| handler(&call)).map_err(|problem| call.node.effects.settle(problem));
-        tracing::debug!(problem = reply.as_ref().err().map(tracing::field::display), "request handled");
+        tracing::debug!(
+            route = route.at,
+            problem = reply.as_ref().err().map(tracing::field::display),
+            "request handled"
+        );
         let is_unchanged = matches!(reply, Ok(Reply::Change(Change { changed: false, .. })));
         if route.is_audited && !is_unchanged || call.session.role < call.needs {
             let body = parse(&body).ok().filter(|_| !body.is_empty());
@@ -411,6 +414,7 @@ async fn serve(
         }
         reply
     };
+    let work = move || csv_sys::log::working_for(Some(uuid::Uuid::new_v4()), work);
     match tokio::task::spawn_blocking(work).await.map_err(Problem::internal)?? {
         Reply::Plain(response) => Ok(response),
         Reply::Change(mut change) => {

@@ -10,15 +10,7 @@ fn main() -> ExitCode {
         eprintln!("csv-rhs: {}", csv_resource_host::types::launch(args));
         return ExitCode::from(127);
     }
-    tracing_subscriber::fmt()
-        .with_env_filter(
-            tracing_subscriber::EnvFilter::try_from_env("CSV_LOG").unwrap_or_else(|_| "info".into()),
-        )
-        .with_writer(std::io::stderr)
-        .with_ansi(false)
-        // The standard error of a csvd that is gone may be a broken pipe; the host must not end by it.
-        .log_internal_errors(false)
-        .init();
+    csv_sys::log::init("CSV_LOG", "info");
     // csvd has a higher priority, which its resources are not to have.
     if let Err(error) = rustix::process::setpriority_process(None, 0) {
         tracing::warn!(%error, "resources inherit the scheduling priority of csvd");

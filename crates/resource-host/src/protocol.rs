@@ -127,7 +127,18 @@ pub enum Entry {
         verb: String,
         /// With what.
         arguments: Value,
+        /// The request or task that it is for, for the log.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        span: Option<uuid::Uuid>,
     },
+}
+
+impl Entry {
+    /// A verb that is not for any request or task.
+    #[must_use]
+    pub fn control(verb: impl Into<String>, arguments: Value) -> Entry {
+        Entry::Control { verb: verb.into(), arguments, span: None }
+    }
 }
 
 /// State of a resource in a host.

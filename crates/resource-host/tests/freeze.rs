@@ -37,7 +37,7 @@ impl Frozen {
         let frozen = Frozen { rhs: node.start("shared"), node, spec, guest };
         frozen.rhs.open(&frozen.spec);
         frozen.rhs.call("vm", Entry::Online);
-        frozen.rhs.begin("vm", Entry::Control { verb: "count".into(), arguments: Value::Null });
+        frozen.rhs.begin("vm", Entry::control("count", Value::Null));
         until("the verb to hang", || frozen.rhs.lease(LEASE_MS).iter().any(|stuck| stuck.entry == "control"));
         frozen.expire_lease();
         frozen
@@ -90,9 +90,7 @@ fn the_guest_resumes_and_pauses_again_while_the_verb_is_blocked() {
 fn a_further_pause_does_not_wait_for_the_verb() {
     let frozen = Frozen::new();
     frozen.expire_lease();
-    frozen
-        .rhs
-        .call("vm", Entry::Control { verb: PAUSE_VERB.into(), arguments: frozen.spec.generation.into() });
+    frozen.rhs.call("vm", Entry::control(PAUSE_VERB, frozen.spec.generation.into()));
     assert!(frozen.is_stopped());
 }
 

@@ -148,7 +148,7 @@ fn a_hang_in_each_entry_point_is_named_and_harms_nobody_else() {
     let node = Node::new();
     let rhs = node.start("shared");
     open_online(&rhs, &["good"]);
-    let control = Entry::Control { verb: "count".to_owned(), arguments: serde_json::Value::Null };
+    let control = Entry::control("count", serde_json::Value::Null);
     let calls = [
         ("online", Entry::Online),
         ("is_alive", Entry::IsAlive),
@@ -279,7 +279,7 @@ fn a_panic_is_a_failure_of_its_resource() {
     rhs.event("online panicked");
     rhs.open(&misbehaving(&node, "b", "panic", "control"));
     rhs.call("b", Entry::Online);
-    let control = Entry::Control { verb: "count".to_owned(), arguments: serde_json::Value::Null };
+    let control = Entry::control("count", serde_json::Value::Null);
     rhs.why_not(rhs.begin("b", control));
     rhs.failed("b");
     rhs.call("good", Entry::IsAlive);

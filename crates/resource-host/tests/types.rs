@@ -429,7 +429,7 @@ fn the_example_in_c_goes_through_its_life() {
     rhs.call("c", Entry::Online);
     rhs.call("c", Entry::Terminate);
     assert!(!file.exists());
-    let verb = Entry::Control { verb: "fly".to_owned(), arguments: serde_json::Value::Null };
+    let verb = Entry::control("fly", serde_json::Value::Null);
     assert!(rhs.why_not(rhs.begin("c", verb)).contains("fly"));
     rhs.close("c");
     // Wrong use of a library says what is wrong.

@@ -4,6 +4,7 @@
 
 pub mod child;
 pub mod events;
+pub mod log;
 pub mod pool;
 pub mod proc;
 pub mod replace;

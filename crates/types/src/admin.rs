@@ -78,6 +78,9 @@ pub enum Request {
         /// See [`crate::snapshot::Envelope::task`].
         #[serde(default)]
         task: Option<crate::task::TaskRef>,
+        /// The request or task that it is for, for the log.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        span: Option<uuid::Uuid>,
         /// How long to wait for the reply, if less than [`crate::snapshot::CALL_LIMIT`].
         #[serde(default)]
         limit: Option<std::time::Duration>,

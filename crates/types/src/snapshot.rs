@@ -218,6 +218,9 @@ pub struct Envelope {
     /// If present, the request changes nothing unless its sender still drives this task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task: Option<crate::task::TaskRef>,
+    /// The request or task that it is for, for the log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub span: Option<Uuid>,
 }
 
 /// Where a measurement of space continues. The default is the start.
@@ -545,13 +548,14 @@ mod tests {
     #[test]
     fn an_envelope_and_a_plain_request_can_be_read_as_each_other() {
         let request = Request::Finish(Label::default().key());
-        let envelope = Envelope { request: request.clone(), job: Some(Uuid::from_u128(1)), task: None };
+        let envelope =
+            Envelope { request: request.clone(), job: Some(Uuid::from_u128(1)), task: None, span: None };
         let (new, old) = (serde_json::to_vec(&envelope).unwrap(), serde_json::to_vec(&request).unwrap());
         assert_eq!(serde_json::from_slice::<Envelope>(&new).unwrap(), envelope);
         assert_eq!(serde_json::from_slice::<Request>(&new).unwrap(), request);
         assert_eq!(
             serde_json::from_slice::<Envelope>(&old).unwrap(),
-            Envelope { request, job: None, task: None }
+            Envelope { request, job: None, task: None, span: None }
         );
     }
 

@@ -131,11 +131,10 @@ fn handle(app: &Arc<App>, request: Request) -> Result<Answer> {
         Request::Crash { .. } => app.crash(),
         Request::Map { path, .. } => map(app, &path),
         Request::Trim { from, .. } => trim(app, from),
-        Request::Snapshot { what, job, task, limit, .. } => snapshot(
-            app,
-            &snapshot::Envelope { request: what, job, task },
-            limit.unwrap_or(snapshot::CALL_LIMIT),
-        ),
+        Request::Snapshot { what, job, task, span, limit, .. } => csv_sys::log::working_for(span, || {
+            let envelope = snapshot::Envelope { request: what, job, task, span };
+            snapshot(app, &envelope, limit.unwrap_or(snapshot::CALL_LIMIT))
+        }),
         Request::Task { .. } => anyhow::bail!("questions about tasks must be sent to csvd"),
         Request::Renew { .. } => app.renew().map(|()| Answer::Ok),
         Request::Locks { .. } => {

@@ -154,7 +154,7 @@ impl Driver {
         }
         let (verb, arguments) = (Verb::Arrived.name().to_owned(), json!({ "wait_ms": ARRIVE_MS }));
         let caller = Caller::Arrival(local.clone(), Step::Arrive { found: Some(found.to_owned()) });
-        self.hosts.call(resource, Entry::Control { verb, arguments }, caller);
+        self.hosts.call(resource, Entry::control(verb, arguments), caller);
         true
     }
 
@@ -192,7 +192,7 @@ impl Driver {
                 let arguments = json!({ "wait_ms": ARRIVE_MS, "paused": paused });
                 let verb = Verb::Arrived.name().to_owned();
                 let caller = Caller::Arrival(local, Step::Arrive { found: None });
-                return self.hosts.call(resource, Entry::Control { verb, arguments }, caller);
+                return self.hosts.call(resource, Entry::control(verb, arguments), caller);
             }
             (Step::Arrive { .. }, protocol::Outcome::Done(_)) => {
                 return self.hosts.call(resource, Entry::Online, Caller::Arrival(local, Step::Online));

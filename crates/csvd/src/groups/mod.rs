@@ -252,10 +252,22 @@ impl Groups {
         arguments: Value,
         limit: Duration,
     ) -> Result<Value, String> {
+        self.control_for(None, resource, verb, arguments, limit).await
+    }
+
+    /// `span` is the request or task that it is for.
+    async fn control_for(
+        &self,
+        span: Option<uuid::Uuid>,
+        resource: &str,
+        verb: &str,
+        arguments: Value,
+        limit: Duration,
+    ) -> Result<Value, String> {
         if verb == csv_resource_host::protocol::PAUSE_VERB {
             return Err(format!("the verb \"{verb}\" is reserved for the cluster; use \"pause\""));
         }
-        let entry = Entry::Control { verb: verb.to_owned(), arguments };
+        let entry = Entry::Control { verb: verb.to_owned(), arguments, span };
         let what = Request::Call { resource: resource.to_owned(), entry };
         self.ask(|reply| Message::Ask { what, reply }, limit).await
     }

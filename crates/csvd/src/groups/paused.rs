@@ -32,7 +32,7 @@ impl Driver {
                 }
             }
             self.leftovers.spare(&resource);
-            let entry = Entry::Control { verb: PAUSE_VERB.to_owned(), arguments: json!(generation) };
+            let entry = Entry::control(PAUSE_VERB, json!(generation));
             self.hosts.call(&resource, entry, Caller::Pause);
         }
     }

@@ -114,7 +114,7 @@ impl Driver {
             for machine in machines {
                 let (verb, arguments) = (Verb::Save.name().to_owned(), json!({}));
                 // Queued before the stop. A VM that cannot be saved is shut down.
-                self.hosts.call(&machine.name, Entry::Control { verb, arguments }, Caller::Nobody);
+                self.hosts.call(&machine.name, Entry::control(verb, arguments), Caller::Nobody);
             }
         }
         self.feed(&config.group.name, Input::Release);
@@ -123,7 +123,7 @@ impl Driver {
     /// A guest that has shut itself down and stays off must not boot because its node was stopped or drained.
     fn keep_off(&mut self, vm: &str) {
         let ((reply, answer), proposer, name) = (oneshot::channel(), self.proposer.clone(), vm.to_owned());
-        let status = Entry::Control { verb: Verb::Status.name().to_owned(), arguments: json!({}) };
+        let status = Entry::control(Verb::Status.name(), json!({}));
         self.hosts.call(vm, status, Caller::External(reply));
         self.node.runtime.spawn(async move {
             if answer.await.is_ok_and(|status| status.is_ok_and(|status| status["status"] == "off")) {

@@ -60,6 +60,9 @@ pub(crate) enum GroupRequest {
         resource: String,
         verb: String,
         arguments: Value,
+        /// The request or task that it is for, for the log.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        span: Option<uuid::Uuid>,
     },
     Progress {
         name: String,
@@ -128,8 +131,8 @@ impl GroupService {
                 self.groups.send(Message::CancelExpect { group: name, generation })?;
                 Ok(Value::Null)
             }
-            GroupRequest::Control { resource, verb, arguments } => {
-                let reply = self.groups.control(&resource, &verb, arguments, SEND_LIMIT).await?;
+            GroupRequest::Control { resource, verb, arguments, span } => {
+                let reply = self.groups.control_for(span, &resource, &verb, arguments, SEND_LIMIT).await?;
                 self.checkpoints.save_passwords(&resource, &verb).await.map(|()| reply)
             }
             GroupRequest::Progress { name } => {
@@ -174,7 +177,9 @@ impl GroupService {
                 )
             })?
         };
-        let request = GroupRequest::Control { resource: resource.to_owned(), verb, arguments };
+        // The thread of the request or task blocks on this future.
+        let span = csv_sys::log::current();
+        let request = GroupRequest::Control { resource: resource.to_owned(), verb, arguments, span };
         self.ask(owner, request, CONTROL_LIMIT).await.map_err(|why| anyhow!("{resource}: {why}"))
     }
 
@@ -236,7 +241,7 @@ impl GroupService {
         let from = self.node.db.read().groups.get(name).and_then(|group| group.owner);
         let listen = self.routes.migration_addr(from).ok_or("this node has no address")?.to_string();
         let arguments = json!({ "listen": listen, "hardware": hardware });
-        let entry = Entry::Control { verb: Verb::Incoming.name().to_owned(), arguments };
+        let entry = Entry::control(Verb::Incoming.name(), arguments);
         step(Request::Call { resource: machine.to_owned(), entry }, PREPARE_LIMIT).await
     }
 

@@ -144,10 +144,10 @@ impl Reader {
                     Entry::Offline => Kind::Offline,
                     Entry::Terminate => Kind::Terminate,
                     Entry::IsAlive => Kind::IsAlive,
-                    Entry::Control { verb, arguments } if verb == crate::protocol::PAUSE_VERB => {
+                    Entry::Control { verb, arguments, .. } if verb == crate::protocol::PAUSE_VERB => {
                         Kind::Pause(arguments.as_u64())
                     }
-                    Entry::Control { verb, arguments } => Kind::Control { verb, arguments },
+                    Entry::Control { verb, arguments, span } => Kind::Control { verb, arguments, span },
                 };
                 self.submit(call, &name, kind);
             }

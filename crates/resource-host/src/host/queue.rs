@@ -45,6 +45,7 @@ pub(crate) enum Kind {
     Control {
         verb: String,
         arguments: Value,
+        span: Option<uuid::Uuid>,
     },
     Close,
 }

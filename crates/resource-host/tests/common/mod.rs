@@ -200,7 +200,7 @@ impl Rhs {
     }
 
     pub fn control(&self, name: &str, verb: &str) -> Value {
-        self.call(name, Entry::Control { verb: verb.to_owned(), arguments: Value::Null })
+        self.call(name, Entry::control(verb, Value::Null))
     }
 
     pub fn close(&self, name: &str) {

@@ -235,10 +235,11 @@ fn insert(task: &Running, by: &Requester, record: &Operation) -> Result<()> {
 
 /// If there is no thread, the operation is adopted later.
 pub(crate) fn in_thread(task: Running, drive: impl FnOnce(&Running) + Send + 'static) -> Result<()> {
-    let span = tracing::info_span!("task", id = %task.id());
+    let id = task.id().parse().ok();
+    tracing::debug!(task = task.id(), "starting a task");
     std::thread::Builder::new()
         .name("api-task".into())
-        .spawn(move || span.in_scope(|| drive(&task)))
+        .spawn(move || csv_sys::log::working_for(id, || drive(&task)))
         .map(drop)
         .map_err(Problem::internal)
 }

@@ -140,7 +140,8 @@ impl Store<'_> {
 
     fn call_within(self, what: Request, job: Option<Uuid>, limit: Option<Duration>) -> Outcome<Reply> {
         let task = self.node.running().and_then(crate::Running::reference);
-        let request = admin::Request::Snapshot { volume: self.volume.to_owned(), what, job, task, limit };
+        let (volume, span) = (self.volume.to_owned(), csv_sys::log::current());
+        let request = admin::Request::Snapshot { volume, what, job, task, span, limit };
         let Answer::Snapshot { reply } = self.node.volume(&request)? else { return unexpected() };
         if let Reply::Refused(Refusal { kind, message }) = reply {
             return Err(Failure::Refused(kind.because(format!("{}: {message}", self.volume))));

@@ -86,7 +86,9 @@ impl Thread {
             Kind::Offline => self.offline(resource, asked),
             Kind::Terminate => self.terminate(resource, asked),
             Kind::IsAlive => self.is_alive_now(resource, asked),
-            Kind::Control { verb, arguments } => {
+            Kind::Control { verb, arguments, span } => {
+                let _span = csv_sys::log::span(span).entered();
+                tracing::debug!(verb, "running a verb");
                 let spec = self.worker.inner.lock().spec.clone();
                 self.worker.mask.lock().learn_arguments(&arguments);
                 let answer = self.enter(|| {
