@@ -70,7 +70,7 @@ function Steps() {
           {refusal && <Trouble problem={refusal} />}
           <SelectField
             label="File system"
-            help="Only XFS has snapshots, from feature level 6. Below that level, and for a LUN too small for XFS, the default is ext4."
+            help="Only XFS has snapshots. For a LUN too small for XFS, the default is ext4."
             value={fs}
             options={Object.entries(FILE_SYSTEMS)}
             onChange={(to) => setFs(to as FileSystem | "")}

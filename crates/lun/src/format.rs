@@ -55,7 +55,7 @@ pub struct CreateRequest {
     pub fs: FsKind,
     /// Files of an XFS can exchange blocks. That needs xfsprogs 6.10 here, and Linux 6.10 wherever it is mounted.
     pub xfs_exchange: bool,
-    /// An XFS can have snapshots and clones. Every coordinator must then be of feature level 6.
+    /// An XFS can have snapshots and clones.
     pub reflink: bool,
     /// The cluster that it belongs to.
     pub cluster_id: Uuid,

@@ -330,15 +330,6 @@ impl Handle {
         tokio::time::timeout(timeout, wait).await.ok().flatten().ok_or_else(|| Box::new(self.metrics()))
     }
 
-    /// Takes a snapshot, after which the log is purged. Returns at once.
-    ///
-    /// # Errors
-    /// `Fatal` when the instance has stopped.
-    pub async fn trigger_snapshot(&self) -> Result<(), ProposeError> {
-        let triggered = self.inner.raft.trigger().snapshot().await;
-        triggered.map_err(|e| ProposeError::Fatal(self.fatal_text(&e)))
-    }
-
     /// Stands for election now. Voters that heard a leader within the lease refuse. Returns at once.
     ///
     /// # Errors

@@ -230,7 +230,7 @@ pub struct TakeOrder {
     pub key: Option<u64>,
     /// All nodes of the cluster.
     pub nodes: Vec<NodeConfig>,
-    /// The cluster's feature level, which decides the formats that a coordinator may write. 0 from a csvd below level 8.
+    /// The cluster's feature level, which decides the formats that a coordinator may write.
     #[serde(default)]
     pub feature_level: u32,
     /// Nodes that can write the LUN no more: nobody waits for what they held.

@@ -181,7 +181,7 @@ pub struct VolumeFormat {
     pub lun: String,
     /// The node on which `lun` was chosen. Other nodes refuse the request.
     pub lun_node: Option<String>,
-    /// Defaults to XFS, which has snapshots. Below feature level 6, and for a LUN too small for XFS, to ext4.
+    /// Defaults to XFS, which has snapshots. For a LUN too small for XFS, to ext4.
     #[serde(default, deserialize_with = "typed::keyword")]
     pub fs: Option<FileSystem>,
     /// With XFS, keep zeroed blocks ready for first writes.

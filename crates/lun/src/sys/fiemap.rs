@@ -23,8 +23,6 @@ pub const EXTENT_DATA_ENCRYPTED: u32 = uapi::FIEMAP_EXTENT_DATA_ENCRYPTED;
 pub const EXTENT_NOT_ALIGNED: u32 = uapi::FIEMAP_EXTENT_NOT_ALIGNED;
 /// Data lies inside metadata.
 pub const EXTENT_DATA_INLINE: u32 = uapi::FIEMAP_EXTENT_DATA_INLINE;
-/// Several files share a block.
-pub const EXTENT_DATA_TAIL: u32 = uapi::FIEMAP_EXTENT_DATA_TAIL;
 /// Allocated, reads as zeros.
 pub const EXTENT_UNWRITTEN: u32 = uapi::FIEMAP_EXTENT_UNWRITTEN;
 /// The file system has no extents natively; blocks were merged for this answer.

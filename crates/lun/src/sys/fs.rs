@@ -6,8 +6,6 @@ use rustix::ioctl::{NoArg, Opcode, Setter, Updater, ioctl, opcode};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
-/// Freeze, flush everything, then shut down: nothing is lost.
-pub const SHUTDOWN_DEFAULT: u32 = 0;
 /// Flush the log only.
 pub const SHUTDOWN_LOGFLUSH: u32 = 1;
 /// Flush nothing: as a power cut.

@@ -17,15 +17,14 @@ mod reserve;
 
 pub use clock::{ClockStatus, clock_status};
 pub use fiemap::{
-    EXTENT_DATA_ENCRYPTED, EXTENT_DATA_INLINE, EXTENT_DATA_TAIL, EXTENT_DELALLOC, EXTENT_ENCODED,
-    EXTENT_LAST, EXTENT_MERGED, EXTENT_NOT_ALIGNED, EXTENT_SHARED, EXTENT_UNKNOWN, EXTENT_UNWRITTEN,
-    EXTENTS_MAX, RawExtent, fiemap, fiemap_batch_end, fiemap_first,
+    EXTENT_DATA_ENCRYPTED, EXTENT_DATA_INLINE, EXTENT_DELALLOC, EXTENT_ENCODED, EXTENT_LAST, EXTENT_MERGED,
+    EXTENT_NOT_ALIGNED, EXTENT_SHARED, EXTENT_UNKNOWN, EXTENT_UNWRITTEN, EXTENTS_MAX, RawExtent, fiemap,
+    fiemap_batch_end, fiemap_first,
 };
 pub use fs::{
-    CacheStat, SHUTDOWN_DEFAULT, SHUTDOWN_LOGFLUSH, SHUTDOWN_NOLOGFLUSH, TRIM_OPCODE, WriteBack,
-    block_device_bytes, cachestat, drop_block_device_cache, exchange_range, fallocate_write_zeroes,
-    fs_shutdown, grow_ext4, grow_xfs, inode_generation, take_write_back_error, trim, write_back,
-    xfs_has_reflink,
+    CacheStat, SHUTDOWN_LOGFLUSH, SHUTDOWN_NOLOGFLUSH, TRIM_OPCODE, WriteBack, block_device_bytes, cachestat,
+    drop_block_device_cache, exchange_range, fallocate_write_zeroes, fs_shutdown, grow_ext4, grow_xfs,
+    inode_generation, take_write_back_error, trim, write_back, xfs_has_reflink,
 };
 pub use handle::{HANDLE_BYTES_MAX, name_to_handle, open_by_handle};
 pub use heap::{map_large_allocations, release_free_memory};
