@@ -397,8 +397,13 @@ impl RecoverVm {
 
     /// The reservation refuses open files.
     fn check_users(&self, task: &Running) -> Result<()> {
-        let files = self.files.values().map(|file| paths::absolute(task, &file.volume, &file.path)).collect();
-        let mut usage = usage::others_of(task, &self.name, files, Intent::Overwrite, &[])?;
+        let files =
+            Vec::from_iter(self.files.values().map(|file| paths::absolute(task, &file.volume, &file.path)));
+        // In a move, nothing is overwritten, and the VM is down meanwhile.
+        let mut usage = match usage::namers_of_missing(task, &files)? {
+            Some(usage) => usage.without(|user| *user == User::Vm(self.name.clone())),
+            None => usage::others_of(task, &self.name, files, Intent::Overwrite, &[])?,
+        };
         // Nothing can be damaged by putting a lost backing file back.
         usage.users.retain(|file, users| {
             !usage.missing.contains(file)

@@ -205,6 +205,22 @@ pub fn others_of(
         .without(|user| *user == User::Vm(vm.to_owned())))
 }
 
+/// The VMs and resources that name these files, or `None` if one of the files exists. The time does not grow with the cluster.
+pub fn namers_of_missing(node: &dyn Backend, files: &[PathBuf]) -> Result<Option<Usage>> {
+    let paths = Vec::from_iter(files.iter().map(|file| file.to_string_lossy().into_owned()));
+    let known = gather_configured(node, Intent::Overwrite, &[], |of| has_file_name(of, &paths))?;
+    let operation =
+        Operation::Users { subject: Subject::Paths(files.to_vec()), intent: Intent::Overwrite, known };
+    let usage: Usage = in_helper(node, "", operation, HELPER_LIMIT_S)?;
+    Ok((usage.missing.len() == files.len()).then_some(usage))
+}
+
+/// True if the resource names a file with the last component of one of these paths.
+fn has_file_name(resource: &Resource, paths: &[String]) -> bool {
+    let mut names = paths.iter().filter_map(|file| file.rsplit('/').next()).map(|name| format!("/{name}"));
+    names.any(|name| resource.properties.values().any(|value| value.contains(&name)))
+}
+
 /// Records the backing files of these VMs, and of snapshots that have not been searched yet. Returns false if an image could not
 /// be read.
 pub fn review(node: &dyn Backend, resources: Vec<Resource>) -> Result<bool> {
@@ -217,13 +233,7 @@ pub fn review(node: &dyn Backend, resources: Vec<Resource>) -> Result<bool> {
 /// Records the backing files of a VM that gets the files `added`, and returns a warning if one of them has another user. Only the
 /// resources that name a file with the same name are read, so that the time does not grow with the cluster.
 pub fn warn_of_sharing(node: &dyn Backend, vm: &Resource, added: &[String]) -> Option<String> {
-    let names = Vec::from_iter(
-        added.iter().filter_map(|file| file.rsplit('/').next()).map(|name| format!("/{name}")),
-    );
-    let is_read = |of: &Resource| {
-        of.name != vm.name
-            && of.properties.values().any(|value| names.iter().any(|name| value.contains(name)))
-    };
+    let is_read = |of: &Resource| of.name != vm.name && has_file_name(of, added);
     let mut known = gather_configured(node, Intent::Overwrite, &[], is_read).ok()?;
     known.resources.push(vm.clone());
     let question =
