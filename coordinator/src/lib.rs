@@ -50,10 +50,11 @@ mod tests;
 
 pub use backing::DIR_ENTRY_BYTES;
 pub use backing::FsKind;
+pub use operations::DIRECTORY_DELEGATIONS_LEVEL;
 pub use options::{
     Confirm, EventSink, Fence, IsOwner, Limits, Options, Order, Outbox, Refusal, SessionRef, Tasks,
 };
-pub use request::rules::changed;
+pub use request::rules::{Objects, changed, objects};
 pub use runtime::panics;
 pub use server::{Coordinator, HandedOver, StartError};
 pub use state::{BlockGuard, GrantedBytes, RedirectGuard, RedirectRight};

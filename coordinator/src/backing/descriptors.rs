@@ -116,7 +116,12 @@ impl Descriptors {
 
     /// The id of what a descriptor (`O_PATH` too) is open on.
     pub(super) fn id_of(&self, fd: impl AsFd) -> Result<FileId> {
-        let (kind, bytes) = sys::name_to_handle(fd, c"").map_err(errno)?;
+        self.id_at(fd, c"")
+    }
+
+    /// The ID of a directory's entry. A symbolic link is not followed.
+    pub(super) fn id_at(&self, dir: impl AsFd, name: &std::ffi::CStr) -> Result<FileId> {
+        let (kind, bytes) = sys::name_to_handle(dir, name).map_err(errno)?;
         decode_handle(kind, &bytes)
     }
 }

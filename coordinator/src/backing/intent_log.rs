@@ -349,7 +349,7 @@ impl Intents<'_> {
         Ok(())
     }
 
-    fn write_young(&self, file: FileId, step: sys::WriteBack) -> Result<()> {
+    pub(super) fn write_young(&self, file: FileId, step: sys::WriteBack) -> Result<()> {
         match self.fs.fds.data_fd(file) {
             Err(Errno::STALE) => Ok(()),
             // After any error the pages count as clean, and the log has the only copy.

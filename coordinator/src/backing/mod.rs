@@ -21,6 +21,7 @@
 
 mod alive;
 mod attr;
+mod changes;
 mod cred;
 mod damage;
 mod data;
@@ -58,6 +59,7 @@ mod zeroed;
 
 pub use alive::DiskHeartbeat;
 pub(crate) use attr::SET_ID_BITS;
+pub(crate) use changes::{Applier, Head, Inheritance, Listing, LogFile, Stock};
 pub use cred::{CredScope, prepare_thread};
 pub use damage::Damage;
 pub use dir::ENTRY_BYTES as DIR_ENTRY_BYTES;

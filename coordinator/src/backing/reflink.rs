@@ -20,7 +20,7 @@ use std::os::fd::OwnedFd;
 /// With a larger unit, XFS reserves the neighbours of a block that it copies. FIEMAP does not show that, and the next write
 /// through the file would move blocks that are granted to other nodes.
 const COW_EXTENT_BYTES: u32 = 4096;
-const HISTORY_NAME: &str = "trusted.csv.shared";
+pub(super) const HISTORY_NAME: &str = "trusted.csv.shared";
 const SNAPSHOT_NAME: &str = "trusted.csv.snapshot";
 const VALUE_BYTES_MAX: usize = 64 << 10;
 /// A first write moves at most this many snapshots, because each takes time.

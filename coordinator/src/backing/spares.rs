@@ -23,7 +23,7 @@ const DIR_NAME: &[u8] = b"spares";
 const FILL_MIN: u64 = 8;
 const FILL_MAX: u64 = 256;
 /// `FS_INDEX_FL` and `FS_INLINE_DATA_FL` say how a directory's own entries are kept; nothing inherits them.
-const NOT_INHERITED: IFlags = IFlags::from_bits_retain(0x0000_1000 | 0x1000_0000);
+pub(super) const NOT_INHERITED: IFlags = IFlags::from_bits_retain(0x0000_1000 | 0x1000_0000);
 
 /// What a spare is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -138,13 +138,17 @@ impl Xattrs<'_> {
 
 /// As [`BackingFs::listxattr`], through a descriptor (`O_PATH` too).
 pub(super) fn names_of(fd: &OwnedFd, trusted: bool) -> Result<Vec<Vec<u8>>> {
+    let mut names = all_names_of(fd)?;
+    names.retain(|name| !name.starts_with(OWN_PREFIX) && (trusted || !name.starts_with(TRUSTED_PREFIX)));
+    Ok(names)
+}
+
+/// The same, with csvfs's own.
+pub(super) fn all_names_of(fd: &OwnedFd) -> Result<Vec<Vec<u8>>> {
     let list = read_growing(|buf| {
         or_by_path(rustix::fs::flistxattr(fd, &mut *buf), fd, |path| rustix::fs::listxattr(path, buf))
     })?;
-    let shown = |name: &&[u8]| {
-        !name.is_empty() && !name.starts_with(OWN_PREFIX) && (trusted || !name.starts_with(TRUSTED_PREFIX))
-    };
-    Ok(list.split(|byte| *byte == 0).filter(shown).map(<[u8]>::to_vec).collect())
+    Ok(list.split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect())
 }
 
 fn refuse_own(name: &[u8]) -> Result<()> {
@@ -159,7 +163,7 @@ fn attribute_name(name: &[u8]) -> Result<CString> {
 }
 
 /// Most values are small; the largest that Linux takes fits the second try.
-fn read_growing(read: impl Fn(&mut [u8]) -> Result<usize>) -> Result<Vec<u8>> {
+pub(super) fn read_growing(read: impl Fn(&mut [u8]) -> Result<usize>) -> Result<Vec<u8>> {
     let mut buf = vec![0_u8; 256];
     for _ in 0..TRIES_MAX {
         match read(&mut buf) {

@@ -4,6 +4,7 @@
 
 mod copies;
 mod delegations;
+mod directories;
 mod guards;
 mod holders;
 mod orphans;
@@ -13,6 +14,7 @@ mod writers;
 
 pub(crate) use copies::{PendingCopies, PendingCopy};
 pub(crate) use delegations::{Delegations, Undelegated};
+pub(crate) use directories::{Directories, Excluded};
 pub(crate) use guards::{Guard, Guards};
 pub(crate) use holders::Holders;
 pub(crate) use orphans::Orphans;
@@ -30,6 +32,7 @@ pub(crate) struct Coherence {
     pub(crate) fs: Arc<BackingFs>,
     pub(crate) copies: Arc<PendingCopies>,
     pub(crate) delegations: Delegations,
+    pub(crate) directories: Directories,
     pub(crate) turns: Turns,
     pub(crate) guards: Guards,
     pub(crate) holders: Holders,
@@ -55,6 +58,19 @@ impl Coherence {
         let writers =
             Writers { state: state.clone(), fs: fs.clone(), holders: holders.clone(), sizes: sizes.clone() };
         let delegations = Delegations { state: state.clone() };
-        Coherence { state, fs, copies, delegations, turns, guards, holders, sizes, orphans, writers }
+        let directories = Directories { state: state.clone() };
+        Coherence {
+            state,
+            fs,
+            copies,
+            delegations,
+            directories,
+            turns,
+            guards,
+            holders,
+            sizes,
+            orphans,
+            writers,
+        }
     }
 }

@@ -11,9 +11,11 @@
 //!
 //! While other nodes make many files, those need no commit: they go into the intent log (decision 056).
 
+mod change_log;
 mod group_commit;
 mod once;
 
+pub(crate) use change_log::ChangeLog;
 pub(crate) use once::Once;
 
 use crate::backing::{BackingFs, Kind, OutcomeLog, Ownership, SET_ID_BITS};
@@ -47,8 +49,9 @@ impl Durability {
     /// Has `change` make all that a call changes by way of the intent log. False when it has not, or
     /// was not asked to.
     pub(crate) fn try_logged(&self, call: &Call, change: impl FnOnce(&BackingFs) -> bool) -> bool {
-        let is_logged =
-            call.at.node != self.state.options.own_node && !self.state.options.read_only && change(&self.fs);
+        // A name in a delegated directory may rest on changes that only its holder's log has.
+        let is_allowed = call.at.node != self.state.options.own_node && call.held.is_empty();
+        let is_logged = is_allowed && !self.state.options.read_only && change(&self.fs);
         call.is_logged.store(is_logged, Ordering::Relaxed);
         is_logged
     }

@@ -6,7 +6,7 @@
 use super::answers::Answers;
 use super::data::FileData;
 use crate::backing::{Applied, BackingFs, CredScope, Kind, Slot, State, id_in};
-use crate::coherence::{Coherence, Delegations, Holders, Orphans, Sizes, Writers};
+use crate::coherence::{Coherence, Delegations, Directories, Holders, Orphans, Sizes, Writers};
 use crate::journal::Durability;
 use crate::request::{Answer, Call, Done, Fail, count};
 use crate::snapshots::{Snapshots, Subvolumes};
@@ -40,6 +40,7 @@ pub(crate) struct Namespace {
     pub(super) fs: Arc<BackingFs>,
     pub(super) holders: Holders,
     delegations: Delegations,
+    pub(super) directories: Directories,
     pub(super) sizes: Sizes,
     pub(super) orphans: Orphans,
     pub(super) writers: Writers,
@@ -62,6 +63,7 @@ impl Namespace {
             fs: parts.fs.clone(),
             holders: parts.holders.clone(),
             delegations: parts.delegations.clone(),
+            directories: parts.directories.clone(),
             sizes: parts.sizes.clone(),
             orphans: parts.orphans.clone(),
             writers: parts.writers.clone(),
@@ -85,6 +87,7 @@ impl Namespace {
                 other => other?,
             };
             let file = file_id(attr.file)?;
+            let _excluded = self.directories.exclude(file, call.at.node).await?;
             let _undelegated = self.delegations.exclude(file).await?;
             match self.answers.attr_answer(call.at.node, file, vec![names]).await {
                 Err(Errno::STALE) => {}
@@ -249,6 +252,8 @@ impl Namespace {
                 (file, false)
             }
         };
+        let _excluded =
+            if existed { Some(self.directories.exclude(file, call.at.node).await?) } else { None };
         let _undelegated = if existed { Some(self.delegations.exclude(file).await?) } else { None };
         if existed {
             // The node may have given the call up while it waited.
@@ -361,7 +366,7 @@ impl Namespace {
     fn leased_attr(&self, node: NodeId, dir: FileId, name: &[u8]) -> Option<(Note, Attr)> {
         let file = file_id(self.fs.names().lookup(dir, name).ok()?.file).ok()?;
         let note = self.holders.lease(node, file, Subject::Attr)?;
-        if !self.sizes.pending(file).is_empty() {
+        if !self.sizes.pending(file).is_empty() || self.state.lock().directories.holder(file).is_some() {
             return None;
         }
         Some((note, self.answers.with_xattrs(file, self.fs.attr(file).ok()?)))

@@ -23,6 +23,8 @@ impl Namespace {
             let _names = self.state.locks.exclusive(parent).await;
             let attr = self.fs.names().lookup(parent, name)?;
             let file = file_id(attr.file)?;
+            // The holder of the directory may still be returning it.
+            let _excluded = self.directories.exclude(file, call.at.node).await?;
             let (_lock, last) = self.last_name(file, &attr).await?;
             // Another node may be about to open it.
             if last && self.state.lock().leases.has_other_holder(file, call.at.node) {
@@ -55,13 +57,14 @@ impl Namespace {
         if call.applied.is_some() {
             return Ok(Done::nothing());
         }
-        let dir = {
+        let (dir, _excluded) = {
             let _names = self.state.locks.exclusive(parent).await;
             let dir = file_id(self.fs.names().lookup(parent, name)?.file)?;
             Catalog(&self.snapshots).check_movable(dir)?;
             Subvolumes(&self.snapshots).check_movable(parent, name, dir)?;
+            let excluded = self.directories.exclude(dir, call.at.node).await?;
             self.removing(call, parent, name, dir).run_plain(|| self.fs.names().rmdir(parent, name))?;
-            dir
+            (dir, excluded)
         };
         self.holders.changed(call.at.node, &[Change::directory_told(parent), Change::directory(dir)]).await;
         Ok(self.removed_answer(call.at.node, parent))
@@ -74,6 +77,7 @@ impl Namespace {
             return Ok(Done::nothing());
         }
         let mut changes = vec![Change::directory_told(parent), Change::directory_told(new_parent)];
+        let mut excluded = Vec::new();
         {
             // In order of their ids, so that two renames cannot wait for each other.
             let (first, second) = (parent.min(new_parent), parent.max(new_parent));
@@ -86,6 +90,7 @@ impl Namespace {
             {
                 Catalog(&self.snapshots).check_movable(file_id(attr.file)?)?;
                 Subvolumes(&self.snapshots).check_movable(dir, name, file_id(attr.file)?)?;
+                excluded.push(self.directories.exclude(file_id(attr.file)?, call.at.node).await?);
             }
             Subvolumes(&self.snapshots).check_same(parent, new_parent)?;
             let once = self.removing(call, parent, name, file_id(source.file)?);

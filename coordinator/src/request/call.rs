@@ -17,6 +17,10 @@ pub(crate) struct Call {
     pub(crate) cred: Cred,
     pub(crate) resent: bool,
     pub(crate) key: CallKey,
+    /// The change in its node's log that must be applied first, or 0.
+    pub(crate) after_change: u64,
+    /// What its node keeps delegated.
+    pub(crate) held: Vec<FileId>,
     /// What an earlier attempt has changed. The operation must not change it again, and only builds its reply.
     pub(crate) applied: Option<Applied>,
     /// Everything that it has changed is durable already.
@@ -42,6 +46,8 @@ impl Call {
             cred: call.cred.unwrap_or_default(),
             resent: call.resent,
             key,
+            after_change: call.after_change,
+            held: call.held.iter().filter_map(|file| csv_proto::file_id(Some(*file)).ok()).collect(),
             applied: None,
             is_committed: AtomicBool::new(false),
             is_logged: AtomicBool::new(false),

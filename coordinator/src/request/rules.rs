@@ -1,6 +1,7 @@
 //! What has to be known of an operation besides how it is done, in one table.
 
-use csv_proto::{CopyRange, Fsync, LayoutGet, Link, Open, SetLock, call::Op};
+use csv_proto::directory_call::Kind;
+use csv_proto::{ChangeBatch, CopyRange, DirectoryCall, Fsync, LayoutGet, Link, Open, SetLock, call::Op};
 use csv_types::FileId;
 
 /// When an operation may run.
@@ -62,6 +63,11 @@ pub(crate) fn rules(op: &Op) -> Rules {
         | Op::ListStates(_)
         | Op::MapFile(_)
         | Op::RedirectRight(_) => again(When::Always),
+        Op::Directory(DirectoryCall { kind: Some(Kind::Get(_) | Kind::Spares(_)), .. }) => {
+            again(When::NoGrace)
+        }
+        // These changes were acknowledged earlier, and it commits them itself.
+        Op::Directory(_) => again(When::Always),
         Op::LayoutCommit(op) if op.size.is_some() => {
             Rules { changes: files(&[op.file]), ..again(When::Always) }
         }
@@ -112,6 +118,41 @@ pub(crate) fn needs_gathered(op: &Op, is_holder: impl Fn(FileId) -> bool) -> Vec
     let is_for_sending = matches!(op, Op::Write(_) | Op::LayoutGet(_) | Op::Fsync(_));
     files.retain(|file| !(is_exempt || is_for_sending && is_holder(*file)));
     files
+}
+
+/// The files and directories that an operation names, by what it does to them. All of them may be delegated.
+#[derive(Debug, Default)]
+pub struct Objects {
+    /// Directories whose names change.
+    pub renamed: Vec<FileId>,
+    /// What changes in another way, or may from now on.
+    pub changed: Vec<FileId>,
+    pub read: Vec<FileId>,
+}
+
+/// See [`Objects`].
+#[must_use]
+#[expect(clippy::wildcard_enum_match_arm, reason = "`rules` covers all other operations")]
+pub fn objects(op: &Op) -> Objects {
+    if reclaims(op) || matches!(op, Op::Open(open) if open.is_registration()) {
+        return Objects::default();
+    }
+    let Rules { changes: Changes { dirs: renamed, files: mut changed }, reads, .. } = rules(op);
+    let mut read = [reads.dirs, reads.files].concat();
+    match op {
+        Op::LayoutGet(LayoutGet { file, .. })
+        | Op::LayoutCommit(csv_proto::LayoutCommit { file, .. })
+        | Op::Open(Open { file, .. })
+        | Op::Link(Link { file, .. })
+        | Op::CopyRange(CopyRange { src: file, .. }) => changed.extend(ids(&[*file])),
+        Op::Fsync(Fsync { file, .. }) | Op::Readlink(csv_proto::ReadLink { file }) => {
+            read.extend(ids(&[*file]))
+        }
+        _ => {}
+    }
+    changed.dedup();
+    read.retain(|file| !changed.contains(file));
+    Objects { renamed, changed, read }
 }
 
 /// Whether an operation gives a file a name, under which an application expects to find it after a sync.
@@ -168,6 +209,7 @@ pub(crate) fn is_idempotent(op: &Op) -> bool {
         | Op::ListStates(_)
         | Op::MapFile(_)
         | Op::RedirectRight(_)
+        | Op::Directory(_)
         | Op::Trim(_) => true,
     }
 }
@@ -196,6 +238,7 @@ pub(crate) fn reclaims(op: &Op) -> bool {
     matches!(
         op,
         Op::LayoutReclaim(_)
+            | Op::Directory(DirectoryCall { kind: Some(Kind::Apply(ChangeBatch { reclaim: true, .. })), .. })
             | Op::Open(Open { reclaim: true, .. })
             | Op::Setlk(SetLock { reclaim: true, .. })
     )

@@ -36,6 +36,10 @@ impl Uncommitted {
         }
     }
 
+    pub(crate) fn contains(&self, object: FileId) -> bool {
+        self.0.lock().contains_key(&object)
+    }
+
     /// What must be durable before `node` gets `answer` to a call that has read `seen`. A node's kernel orders its own calls.
     pub(crate) fn shown_by(&self, node: NodeId, mut seen: Changes, answer: &Answer) -> Option<Changes> {
         let all = self.0.lock();

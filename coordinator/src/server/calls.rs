@@ -76,11 +76,13 @@ impl Coordinator {
         }
         let waits_for_lock = matches!(&call.op, Some(call::Op::Setlk(set)) if set.wait);
         let is_registration = matches!(&call.op, Some(call::Op::Open(open)) if open.is_registration());
+        // The calls that fill the table may be waiting for it.
+        let is_of_log = matches!(&call.op, Some(call::Op::Directory(_)));
         let answer = if let Some(reply) = session.replies.get(call.id) {
             Some(reply.clone())
         } else if self.state.phases.is_moving() && !is_registration {
             Some(moved(call.id))
-        } else if session.calls() >= max && !waits_for_lock && !is_registration {
+        } else if session.calls() >= max && !waits_for_lock && !is_registration && !is_of_log {
             let reason = format!("more than {max} concurrent calls");
             Some(Reply { id: call.id, errno: Errno::AGAIN.raw_os_error(), reason, ..Reply::default() })
         } else {
@@ -119,7 +121,8 @@ impl Coordinator {
             Err(fail) => return self.answer(call, Err(fail), kept),
         };
         call.will_overwrite(&overwritten(&op, &changes, call.at.node == self.state.options.own_node));
-        let is_always_committed = is_always_committed(&op);
+        // The holder's later changes rest on this one.
+        let is_always_committed = is_always_committed(&op) || !call.held.is_empty();
         let result = self.perform(&call, op, when).await;
         if reclaims {
             self.state.lock().note_reclaim(call.at.node);
@@ -250,8 +253,13 @@ fn in_order(core: &mut Core, at: CallRef, op: &call::Op) -> bool {
         && open.is_registration()
     {
         // The acknowledgement of an invalidation, or an unlink, may follow. Its node bounds the number of these handles.
-        let _refused =
-            csv_proto::file_id(open.file).map(|file| core.opens.open(at.node, open.handle, file, usize::MAX));
+        if let Ok(file) = csv_proto::file_id(open.file) {
+            let _refused = core.opens.open(at.node, open.handle, file, usize::MAX);
+            // The node has granted itself the write delegation, and is about to return the file.
+            if open.delegate && core.directories.holder(file) == Some(at.node) {
+                core.delegations.reclaim(file, at.node, open.handle);
+            }
+        }
         core.sessions.reply_soon(at);
         return false;
     }

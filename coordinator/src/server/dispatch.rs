@@ -2,10 +2,10 @@
 
 use super::Coordinator;
 use crate::backing::id_in;
-use crate::coherence::Undelegated;
+use crate::coherence::{Excluded, Undelegated};
 use crate::operations::names::Make;
 use crate::options::Order;
-use crate::request::rules::{When, needs_gathered};
+use crate::request::rules::{Objects, When, needs_gathered, objects};
 use crate::request::{Call, Done, Fail, count, data};
 use crate::snapshots::{Catalog, Reservations};
 use crate::state::{Right, wire_extent};
@@ -18,8 +18,31 @@ use rustix::io::Errno;
 const MAP_PAGE_EXTENTS: usize = 16_384;
 
 impl Coordinator {
+    /// Waits until the file system has all that any node has changed of the operation's objects under a directory delegation.
+    async fn await_changes(&self, call: &Call, op: &Op) -> Result<Vec<Excluded>, Errno> {
+        let (node, directories, mut excluded) = (call.at.node, &self.parts.directories, Vec::new());
+        directories.await_change(node, call.after_change).await?;
+        if matches!(op, Op::Fsync(_) | Op::Syncfs(_)) {
+            self.delegator.make_durable(node, call.after_change)?;
+        }
+        let Objects { renamed, changed, read } = objects(op);
+        for file in [renamed, changed, read].concat() {
+            let blocked = call.held.contains(&file).then(|| directories.block(Some(file)));
+            match blocked.filter(|_| self.state.lock().directories.holder(file) == Some(node)) {
+                Some(blocked) => excluded.push(blocked),
+                None => excluded.push(directories.exclude(file, node).await?),
+            }
+        }
+        Ok(excluded)
+    }
+
     /// Waits until an operation may run. Its files are not delegated again while the result is kept.
-    async fn await_turn(&self, call: &Call, op: &Op, when: When) -> Result<Vec<Undelegated>, Errno> {
+    async fn await_turn(
+        &self,
+        call: &Call,
+        op: &Op,
+        when: When,
+    ) -> Result<(Vec<Excluded>, Vec<Undelegated>), Errno> {
         if when != When::Always {
             self.state.phases.grace_over().await;
         }
@@ -29,13 +52,17 @@ impl Coordinator {
         if when == When::Normal && !is_gathered {
             self.state.phases.maintenance_over().await;
         }
-        let mut undelegated = Vec::new();
+        let (excluded, mut undelegated) = (self.await_changes(call, op).await?, Vec::new());
         for file in needs_gathered(op, is_holder) {
             undelegated.push(self.parts.delegations.exclude(file).await?);
         }
         // Begun before the handover, but what counts is what has been done.
         let is_withdrawn = when == When::Normal && self.state.lock().sessions.is_withdrawn(call.at);
-        if is_withdrawn || self.state.phases.is_moving() { Err(Errno::INTR) } else { Ok(undelegated) }
+        if is_withdrawn || self.state.phases.is_moving() {
+            Err(Errno::INTR)
+        } else {
+            Ok((excluded, undelegated))
+        }
     }
 
     /// Does one operation, when it may run.
@@ -92,7 +119,8 @@ impl Coordinator {
             Op::Listxattr(op) => self.listxattr(call, op),
             Op::Syncfs(_) => Ok(self.fs.syncfs().map(|()| Done::nothing())?),
             Op::ListStates(_) => Ok(reply::Body::States(StateList { state_json: self.states() }).into()),
-            Op::MapFile(op) => self.map_file(&op),
+            Op::MapFile(op) => self.map_file(&op).await,
+            Op::Directory(op) => self.delegator.serve(call, op).await,
             Op::RedirectRight(_) => self.redirect_right(call).await,
             Op::Snapshot(op) => crate::snapshots::serve(&self.snapshots, call, op).await,
             Op::Trim(op) => {
@@ -120,7 +148,8 @@ impl Coordinator {
         Ok(Done::nothing())
     }
 
-    fn map_file(&self, op: &MapFile) -> Result<Done, Fail> {
+    async fn map_file(&self, op: &MapFile) -> Result<Done, Fail> {
+        let _excluded = self.snapshots.exclude_path(&op.path).await?;
         let mut names = op.path.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
         let file =
             names.try_fold(self.fs.root(), |dir, name| id_in(self.fs.names().lookup(dir, name)?.file))?;

@@ -37,10 +37,12 @@ impl Coordinator {
                 holders.changed(NOBODY, &changes).await;
                 state.lock().leases.is_evicting = false;
             }
+            Job::ReplayChanges(node) => self.delegator.replay(node).await,
             Job::Delist(node, session) => self.delist(node, session),
             // Its thread could not be started.
             Job::Fence(node, purpose) => state.lock().fence_ended(node, purpose, false),
             Job::RecallEverything => {
+                let _excluded = self.parts.directories.exclude_all().await;
                 let _ends_with_a_handover = self.parts.delegations.exclude_all(|_| true).await;
                 sizes.recall_everything().await;
             }

@@ -3,10 +3,10 @@
 use super::Coordinator;
 use super::roster::Roster;
 use crate::backing::{BackingFs, FsKind, Replayed};
-use crate::coherence::Coherence;
+use crate::coherence::{Coherence, Excluded};
 use crate::journal::{Durability, open_outcomes};
 use crate::layout::Granter;
-use crate::operations::{Answers, Attributes, FileData, Locking, Namespace};
+use crate::operations::{Answers, Attributes, Delegator, FileData, Locking, Namespace};
 use crate::options::Options;
 use crate::runtime::Pool;
 use crate::snapshots::{Reservations, Snapshots, Workspace};
@@ -33,6 +33,14 @@ pub enum StartError {
         /// The message names the volume, since a node may be taking several at once.
         volume: String,
         /// The commit of the journal has failed with this error.
+        errno: Errno,
+    },
+    /// It is not known whether nodes have changes that the file system lacks.
+    #[error("cannot read /.csvfs/changes of volume {volume}: {errno}; check the LUN and the file system")]
+    Changes {
+        /// Volume name.
+        volume: String,
+        /// Of the file operation.
         errno: Errno,
     },
     /// It cannot be determined whether the volume has snapshots to protect.
@@ -96,6 +104,7 @@ impl Coordinator {
             names: Namespace::new(&parts, &durability, &snapshots, &answers, &data),
             attributes: Attributes::new(&parts, &durability, &answers, &data),
             locking: Locking::new(&parts),
+            delegator: Delegator::new(&parts, &snapshots),
             uncommitted: Arc::default(),
             roster: Mutex::new(roster),
             log_kept: replayed.kept,
@@ -108,6 +117,10 @@ impl Coordinator {
         });
         me.get_or_init(|| Arc::downgrade(&coordinator));
         coordinator.tell_replayed(replayed);
+        if !coordinator.state.options.read_only {
+            let volume = coordinator.state.options.volume_name.clone();
+            coordinator.delegator.load().map_err(|errno| StartError::Changes { volume, errno })?;
+        }
         let (listed, orphans) = (coordinator.roster.lock().nodes.clone(), coordinator.fs.orphans().all());
         coordinator.state.lock().begin_grace(&listed, &orphans);
         coordinator
@@ -146,6 +159,7 @@ impl Coordinator {
     /// # Errors
     /// What the last sync said; the file system was then shut down as in a power cut.
     pub fn stop(&self) -> Result<(), Errno> {
+        let _excluded = self.close_change_logs();
         let (done, wait) = mpsc::channel();
         self.state.lock().is_stopping = true;
         let sizes = self.parts.sizes.clone();
@@ -180,6 +194,13 @@ impl Coordinator {
             self.shut_down();
         }
         synced
+    }
+
+    /// The volume may be mounted by hand next. A log that stays open is left to the next coordinator.
+    fn close_change_logs(&self) -> Option<Excluded> {
+        let ((done, wait), directories) = (mpsc::channel(), self.parts.directories.clone());
+        self.state.pool.spawn(async move { _ = done.send(directories.exclude_all().await) });
+        wait.recv_timeout(2 * RECONNECT_WAIT).ok()?.ok()
     }
 
     /// Runs `step` after `pause`, and again after each pause that it returns.

@@ -15,7 +15,7 @@ use crate::backing::BackingFs;
 use crate::coherence::Coherence;
 use crate::journal::Durability;
 use crate::layout::Granter;
-use crate::operations::{Attributes, FileData, Locking, Namespace};
+use crate::operations::{Attributes, Delegator, FileData, Locking, Namespace};
 use crate::options::{Options, Order};
 use crate::request::Uncommitted;
 use crate::server::roster::Roster;
@@ -39,6 +39,7 @@ pub struct Coordinator {
     attributes: Attributes,
     data: FileData,
     locking: Locking,
+    delegator: Arc<Delegator>,
     pub(crate) uncommitted: Arc<Uncommitted>,
     roster: Mutex<Roster>,
     /// What previous coordinators have logged up to here is in the file system.
@@ -93,6 +94,24 @@ impl Coordinator {
     /// Applies an administrator's command. Redirection and maintenance recall every layout.
     pub fn order(&self, order: Order) {
         self.state.lock().order(order);
+    }
+
+    /// The cluster's feature level decides which formats may be written.
+    pub fn set_feature_level(&self, level: u32) {
+        self.delegator.feature_level.store(level, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Writes blocks of the change log of the coordinator's own node.
+    ///
+    /// # Errors
+    /// ESTALE if that log is not open; else as pwrite.
+    pub fn write_change_log(
+        &self,
+        id: csv_proto::change_log::LogId,
+        offset: u64,
+        blocks: &[u8],
+    ) -> Result<(), Errno> {
+        self.delegator.write(self.state.options.own_node, id, offset, blocks)
     }
 
     /// True if redirected I/O may use this right.

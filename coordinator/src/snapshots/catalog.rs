@@ -80,7 +80,7 @@ impl Catalog<'_> {
     }
 
     /// True for `/.snapshots` and everything in it.
-    pub(super) fn contains(self, file: FileId) -> Result<bool, Errno> {
+    pub(crate) fn contains(self, file: FileId) -> Result<bool, Errno> {
         Ok(self.directory().is_some() && self.0.fs.reflinks().snapshot_record(file)?.is_some())
     }
 

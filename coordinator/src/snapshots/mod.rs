@@ -45,11 +45,13 @@ pub(crate) use subvolumes::Subvolumes;
 pub(crate) use unshare::Unsharer;
 pub(crate) use workspace::Workspace;
 
-use crate::backing::{BackingFs, MapError};
-use crate::coherence::{Coherence, Delegations, Guards, Holders, Orphans, PendingCopies, Sizes, Turns};
+use crate::backing::{BackingFs, MapError, id_in};
+use crate::coherence::{
+    Coherence, Delegations, Directories, Excluded, Guards, Holders, Orphans, PendingCopies, Sizes, Turns,
+};
 use crate::journal::Durability;
 use crate::request::Fail;
-use crate::state::State;
+use crate::state::{NOBODY, State};
 use csv_types::FileId;
 use csv_types::snapshot::Refusal;
 use rustix::io::Errno;
@@ -63,6 +65,7 @@ pub(crate) struct Snapshots {
     copies: Arc<PendingCopies>,
     turns: Turns,
     delegations: Delegations,
+    directories: Directories,
     guards: Guards,
     holders: Holders,
     sizes: Sizes,
@@ -88,6 +91,7 @@ impl Snapshots {
             copies: parts.copies.clone(),
             turns: parts.turns.clone(),
             delegations: parts.delegations.clone(),
+            directories: parts.directories.clone(),
             guards: parts.guards.clone(),
             holders: parts.holders.clone(),
             sizes: parts.sizes.clone(),
@@ -101,6 +105,20 @@ impl Snapshots {
             reservations,
             whole: parking_lot::Mutex::default(),
         }))
+    }
+
+    /// Ends the directory delegations along a path, as far as it exists, and prevents new ones.
+    pub(crate) async fn exclude_path(&self, path: &[u8]) -> Result<Vec<Excluded>, Errno> {
+        let mut file = self.fs.root();
+        let mut excluded = vec![self.directories.exclude(file, NOBODY).await?];
+        for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+            let Ok(found) = self.fs.names().lookup(file, name).and_then(|attr| id_in(attr.file)) else {
+                break;
+            };
+            file = found;
+            excluded.push(self.directories.exclude(file, NOBODY).await?);
+        }
+        Ok(excluded)
     }
 
     fn spawn<F: Future<Output = ()> + Send + 'static>(&self, work: impl FnOnce(Arc<Snapshots>) -> F) {

@@ -5,8 +5,8 @@
 
 use super::tree::Tree;
 use super::{Catalog, Result, Snapshots};
-use crate::coherence::{Guard, Undelegated};
-use crate::state::{Exclusive, Shared};
+use crate::coherence::{Excluded, Guard, Undelegated};
+use crate::state::{Exclusive, NOBODY, Shared};
 use csv_types::snapshot::RefusalKind;
 use csv_types::{ByteRange, FileId};
 use rustix::fs::FileType;
@@ -27,10 +27,12 @@ pub(super) struct Pause {
     pub(super) urgent: Vec<usize>,
     pub(super) began: Instant,
     _undelegated: Undelegated,
+    _excluded: Excluded,
 }
 
 impl Pause {
     pub(super) async fn begin(service: &Snapshots, root: FileId, paths: &[Vec<u8>]) -> Result<(Tree, Pause)> {
+        let _excluded = service.directories.block(None);
         let (tree, directories) = list_locked(service, root, paths).await?;
         let urgent = urgent(service, &tree);
         let regular = tree.all(FileType::RegularFile);
@@ -48,7 +50,7 @@ impl Pause {
         for (file, guard) in guards {
             files.insert(file, (service.state.locks.exclusive(file).await, guard));
         }
-        Ok((tree, Pause { files, directories, urgent, began, _undelegated }))
+        Ok((tree, Pause { files, directories, urgent, began, _undelegated, _excluded }))
     }
 }
 
@@ -61,10 +63,30 @@ fn urgent(service: &Snapshots, tree: &Tree) -> Vec<usize> {
     ranked.into_iter().map(|(.., at)| at).collect()
 }
 
+/// Returns true if a part of the tree was delegated, so that its listing is out of date. No new delegation is granted meanwhile.
+async fn recall_directories(service: &Snapshots, tree: &Tree) -> Result<bool> {
+    service.directories.await_inherited().await?;
+    let held = {
+        let table = &service.state.lock().directories;
+        Vec::from_iter(
+            tree.entries.iter().map(|entry| entry.file).filter(|file| table.holder(*file).is_some()),
+        )
+    };
+    for file in &held {
+        service.directories.exclude(*file, NOBODY).await?;
+    }
+    Ok(!held.is_empty())
+}
+
 /// Lists the tree with all its directories locked, so that no name in it changes.
 async fn list_locked(service: &Snapshots, root: FileId, paths: &[Vec<u8>]) -> Result<(Tree, Vec<Shared>)> {
     let list = || Tree::list(&service.fs, root, paths, Catalog(service).directory());
-    let first = list()?;
+    let first = loop {
+        let tree = list()?;
+        if !recall_directories(service, &tree).await? {
+            break tree;
+        }
+    };
     let (mut dirs, files) = (first.all(FileType::Directory), first.all(FileType::RegularFile));
     // A slow holder of a delegation must not be waited for with the directories locked.
     let _undelegated = service.delegations.exclude_all(|file| files.contains(&file)).await?;
@@ -75,7 +97,8 @@ async fn list_locked(service: &Snapshots, root: FileId, paths: &[Vec<u8>]) -> Re
         }
         let tree = list()?;
         let found = tree.all(FileType::Directory);
-        if found.is_subset(&dirs) {
+        // A rename may have brought a delegated directory into the tree.
+        if !recall_directories(service, &tree).await? && found.is_subset(&dirs) {
             return Ok((tree, locks));
         }
         dirs = found;

@@ -32,6 +32,23 @@ pub(crate) async fn serve(service: &Snapshots, call: &Call, op: SnapshotCall) ->
     Ok(reply::Body::Data(Data { data }).into())
 }
 
+/// The paths that a request resolves, apart from a restore's.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the others use only snapshots")]
+fn paths(request: &Request) -> Vec<&String> {
+    use csv_types::subvolume::Request::{Put, Remove};
+    match request {
+        Request::Begin { from: Some(dir), .. } => vec![dir],
+        Request::Begin { label, .. } => label.paths.iter().collect(),
+        Request::Space { paths, .. } => paths.iter().collect(),
+        Request::Clone { source, target } => vec![source, target],
+        Request::Compare { old, new, .. } => old.iter().chain([new]).collect(),
+        Request::Compact(step) => vec![&step.path],
+        Request::Deduplicate(step) => vec![&step.source, &step.target],
+        Request::Subvolumes { request: Put { name, .. } | Remove(name) } => vec![name],
+        _ => Vec::new(),
+    }
+}
+
 async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
     let Caller { service, call, .. } = caller;
     let catalog = Catalog(service);
@@ -58,6 +75,13 @@ async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
     }
     // A reservation would refuse what a node has gathered and acknowledged before.
     let reserves = matches!(request, Request::Reserve { .. } | Request::Replace(_));
+    let mut excluded = Vec::new();
+    if reserves {
+        excluded.push(service.directories.exclude_all().await?);
+    }
+    for path in paths(&request) {
+        excluded.extend(service.exclude_path(path.as_bytes()).await?);
+    }
     let _undelegated = if reserves { Some(service.delegations.exclude_all(|_| true).await?) } else { None };
     match request {
         Request::Subvolumes { request } => return Subvolumes(service).serve(request).await,

@@ -160,6 +160,11 @@ impl<'a> Reservations<'a> {
         let _removed_later = Store(&self.0.fs).remove(task);
     }
 
+    /// True if a restore has reserved the file, or a name in the directory.
+    pub(crate) fn covers(self, file: FileId) -> bool {
+        self.table().by_task.values().any(|reserved| reserved.has_file(file) || reserved.has_names_in(file))
+    }
+
     pub(crate) fn has(self, task: Uuid) -> bool {
         self.table().by_task.contains_key(&task)
     }

@@ -86,6 +86,10 @@ impl Reserved {
         self.has_file(dir) || self.names.get(&dir).is_some_and(|names| names.contains(name))
     }
 
+    pub(super) fn has_names_in(&self, dir: FileId) -> bool {
+        self.names.contains_key(&dir)
+    }
+
     pub(super) fn add_files(&mut self, files: impl IntoIterator<Item = FileId>) {
         files.into_iter().for_each(|file| _ = self.files.entry(file).or_default());
     }

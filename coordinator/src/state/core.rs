@@ -2,6 +2,7 @@
 
 use super::callbacks::{Callbacks, Wait};
 use super::delegations::DelegationTable;
+use super::directories::DirectoryTable;
 use super::grace::Grace;
 use super::layouts::LayoutServer;
 use super::leases::{Change, LeaseTable, Note, Subject};
@@ -33,6 +34,8 @@ pub(crate) enum Job {
     Delist(NodeId, Option<u64>),
     Fence(NodeId, FenceFor),
     RecallEverything,
+    /// Apply what a node has left in its change log, and close that.
+    ReplayChanges(NodeId),
 }
 
 pub(crate) struct Core {
@@ -41,6 +44,7 @@ pub(crate) struct Core {
     pub(crate) opens: OpenTable,
     pub(crate) leases: LeaseTable,
     pub(crate) delegations: DelegationTable,
+    pub(crate) directories: DirectoryTable,
     pub(crate) layouts: LayoutServer,
     pub(crate) locks: LockServer,
     pub(crate) redirect: RedirectGate,
@@ -71,6 +75,7 @@ impl Core {
             opens: OpenTable::default(),
             leases: LeaseTable::default(),
             delegations: DelegationTable::default(),
+            directories: DirectoryTable::default(),
             layouts: LayoutServer::new(options.epoch, options.recall_ms),
             locks: LockServer::new(),
             redirect: RedirectGate::default(),
@@ -240,7 +245,12 @@ impl Core {
             .collect()
     }
 
-    fn invalidate(&mut self, node: NodeId, file: FileId, [attr, names]: [bool; 2]) -> Option<Wait> {
+    pub(super) fn invalidate(
+        &mut self,
+        node: NodeId,
+        file: FileId,
+        [attr, names]: [bool; 2],
+    ) -> Option<Wait> {
         let body = |id| {
             server_message::Body::Invalidate(Invalidate {
                 id,

@@ -97,6 +97,11 @@ impl Core {
             });
             self.phases.grace.send_replace(true);
         }
+        for node in self.directories.nodes() {
+            if !self.may_reclaim(node) {
+                self.abandon_log(node);
+            }
+        }
         for &file in orphans {
             self.opens.file_mut(file).is_orphan = true;
             self.review(file);
@@ -120,7 +125,11 @@ impl Core {
         self.locks.table.node_back(node);
         let Some(session) = self.sessions.get_mut(node) else { return };
         session.has_reclaimed = true;
-        if let Some(grace) = self.grace.as_mut().filter(|_| !session.is_revoked) {
+        let is_revoked = session.is_revoked;
+        if !is_revoked {
+            self.abandon_inherited_log(node);
+        }
+        if let Some(grace) = self.grace.as_mut().filter(|_| !is_revoked) {
             grace.waiting.remove(&node);
             if grace.is_complete() {
                 self.end_grace("every node has reclaimed its state");
@@ -135,6 +144,7 @@ impl Core {
         grace.waiting.remove(&node);
         grace.ending.remove(&node);
         let is_complete = grace.is_complete();
+        self.abandon_log(node);
         self.start(Job::Delist(node, None));
         if is_complete {
             self.end_grace("every node that is left has reclaimed its state");
@@ -201,12 +211,13 @@ impl Core {
         let Some(grace) = self.grace.take() else { return };
         self.events.report("grace-end", format!("the grace period has ended: {why}"));
         self.phases.grace.send_replace(false);
-        for node in grace.waiting.into_iter().filter(|node| !self.sessions.contains(*node)) {
+        for node in Vec::from_iter(grace.waiting.into_iter().filter(|node| !self.sessions.contains(*node))) {
             let name = self.events.node_name(node);
             self.events.report(
                 "grace-missed",
                 format!("{name} did not reconnect; its locks and layouts are released"),
             );
+            self.abandon_log(node);
             self.start(Job::Delist(node, None));
         }
         let orphans = self.opens.files().filter(|(_, open)| open.is_orphan).map(|(file, _)| file);

@@ -109,6 +109,10 @@ impl LeaseTable {
         self.files.get(&file).is_some_and(|[attr, _]| attr.iter().any(|(holder, _)| *holder != node))
     }
 
+    pub(super) fn has_other_holder_of_names(&self, dir: FileId, node: NodeId) -> bool {
+        self.files.get(&dir).is_some_and(|[_, names]| names.iter().any(|(holder, _)| *holder != node))
+    }
+
     /// The changes that would make room, unless an eviction is running.
     pub(super) fn begin_eviction(&mut self) -> Option<Vec<Change>> {
         let some = self.files.keys().take((self.files.len() / ROOM_SHARE).max(1));

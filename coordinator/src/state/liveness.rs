@@ -171,6 +171,7 @@ impl Core {
         let mut grants = table.files().flat_map(|file| table.grants(file));
         self.can_fence(node)
             && (self.grace.as_ref().is_some_and(|grace| grace.is_unknown(node))
+                || self.directories.has_log(node)
                 || grants.any(|(holder, _, access, _)| holder == node && access != Access::Read))
     }
 
@@ -237,6 +238,7 @@ impl Core {
         self.locks.end_session(node, session.id);
         self.leases.forget_node(node);
         self.delegations.forget_node(node);
+        self.abandon_log(node);
         self.opens.close_all(node);
         touched.extend(self.opens.files().map(|(file, _)| file));
         touched.into_iter().for_each(|file| self.review(file));

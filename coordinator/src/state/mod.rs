@@ -6,6 +6,7 @@
 mod callbacks;
 mod core;
 mod delegations;
+mod directories;
 mod extent_index;
 mod file_locks;
 mod grace;
@@ -25,6 +26,7 @@ pub(crate) mod tests;
 
 pub(crate) use self::core::{Core, Job};
 pub(crate) use callbacks::Wait;
+pub(crate) use directories::{DirectoryTable, Held as Delegated, Reading, Stage as LogStage};
 pub use extent_index::GrantedBytes;
 pub(crate) use file_locks::{Exclusive, Shared};
 pub(crate) use layouts::{Eof, Pending, Plan, access_of, wire_extent};

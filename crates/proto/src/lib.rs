@@ -5,10 +5,14 @@
 //! Everything that arrives is untrusted until it went through a conversion here: absent ids, names that no
 //! file system takes and inverted ranges end as [`Malformed`].
 
+mod acl;
 pub mod callers;
+pub mod change_log;
 pub mod cluster;
 pub mod previous_release;
 mod xattr_bits;
+
+pub use acl::mode_of_acl;
 
 use csv_types::ByteRange;
 

@@ -226,6 +226,7 @@ impl VolumeClient {
                     self.layouts.returned_sizes.confirm(file, written.up_to_seq);
                 }
             }
+            In::DirectoryRecall(_) => {}
             In::Welcome(_) => tracing::warn!("ignoring a duplicate Welcome"),
         }
     }

@@ -12,7 +12,7 @@ use crate::client::channel::Caller;
 use crate::client::channel::unanswered::SENT_AGAIN;
 use crate::client::inode::Inode;
 use csv_lun::AlignedBuf;
-use csv_proto::{Attr, SetAttr};
+use csv_proto::{Attr, SetAttr, mode_of_acl};
 use rustix::io::Errno;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,7 +21,6 @@ use std::time::{Duration, Instant};
 
 /// How often held requests are checked for a timeout or a killed process.
 pub(super) const HELD_CHECK: Duration = Duration::from_millis(100);
-const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 
 /// A request as it was received.
 #[derive(Debug)]
@@ -151,12 +150,15 @@ impl Gathering {
             abi::SETATTR => {
                 SetAttrIn::parse(body).map(|set| delegations.set_attr(file, set.change).map(shown))
             }
-            abi::SETXATTR => SetXattrIn::parse(body).and_then(mode_of_acl).map(|mode| {
-                let sticky = delegations.attr(file).map_or(0, |attr| attr.mode & libc::S_ISVTX);
-                delegations
-                    .set_attr(file, SetAttr { mode: Some(mode | sticky), ..SetAttr::default() })
-                    .map(|_| Vec::new())
-            }),
+            abi::SETXATTR => SetXattrIn::parse(body)
+                .filter(|set| set.flags == 0)
+                .and_then(|set| mode_of_acl(set.name, set.value))
+                .map(|mode| {
+                    let sticky = delegations.attr(file).map_or(0, |attr| attr.mode & libc::S_ISVTX);
+                    delegations
+                        .set_attr(file, SetAttr { mode: Some(mode | sticky), ..SetAttr::default() })
+                        .map(|_| Vec::new())
+                }),
             _ => None,
         };
         offer.unwrap_or(Offer::Refused)
@@ -194,37 +196,5 @@ fn is_unaffected(opcode: u32, body: &[u8]) -> bool {
             !matches!(abi::ioctl_command(body), Some(csv_lun::disk::OPCODE | csv_lun::ranges::OPCODE))
         }
         _ => false,
-    }
-}
-
-/// The permissions that an access ACL stands for, if it has no entries but the three that repeat a file's mode.
-fn mode_of_acl(set: SetXattrIn<'_>) -> Option<u32> {
-    const VERSION: [u8; 4] = 2_u32.to_le_bytes();
-    /// `ACL_USER_OBJ`, `ACL_GROUP_OBJ` and `ACL_OTHER`.
-    const TAGS: [u8; 3] = [0x01, 0x04, 0x20];
-    let entries = set
-        .value
-        .strip_prefix(&VERSION)
-        .filter(|entries| set.name == ACCESS_ACL && set.flags == 0 && entries.len() == 24)?;
-    entries.chunks(8).zip(TAGS).try_fold(0, |mode, (entry, tag)| {
-        (entry[..2] == [tag, 0] && entry[2] < 8 && entry[3] == 0).then(|| mode << 3 | u32::from(entry[2]))
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_an_acl_that_repeats_the_mode_is_a_chmod() {
-        let mode = |name: &[u8], entries: &[(u8, u8)]| {
-            let entries =
-                entries.iter().flat_map(|(tag, permissions)| [*tag, 0, *permissions, 0, 255, 255, 255, 255]);
-            let value = Vec::from_iter([2, 0, 0, 0].into_iter().chain(entries));
-            mode_of_acl(SetXattrIn { flags: 0, acl_kill_sgid: false, name, value: &value })
-        };
-        assert_eq!(mode(ACCESS_ACL, &[(1, 7), (4, 5), (0x20, 0)]), Some(0o750));
-        assert_eq!(mode(ACCESS_ACL, &[(1, 7), (4, 5), (0x10, 5), (0x20, 0)]), None);
-        assert_eq!(mode(b"user.copy", &[(1, 7), (4, 5), (0x20, 0)]), None);
     }
 }

@@ -31,5 +31,7 @@ pub use heap::{map_large_allocations, release_free_memory};
 pub use memory_disk::memory_disk;
 pub use quota::{project_bytes, project_of, set_project, set_project_limit, xfs_has_quotas};
 pub use raw::{limit_loop_device, update_loop_size};
-pub use reflink::{clone_range, cow_extent_bytes, free_cow_reservations, set_cow_extent_bytes};
+pub use reflink::{
+    InheritedOptions, clone_range, cow_extent_bytes, free_cow_reservations, set_cow_extent_bytes,
+};
 pub use reserve::{ReservedBlocks, set_xfs_reserved_blocks, xfs_reserved_blocks};

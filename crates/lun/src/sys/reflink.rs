@@ -51,6 +51,28 @@ pub(super) fn options_of(file: impl AsFd) -> Result<fsxattr> {
     Ok(options)
 }
 
+/// The XFS options that a directory passes on to new files: flags, project and the two extent size hints.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InheritedOptions([u32; 4]);
+
+impl InheritedOptions {
+    /// # Errors
+    /// The kernel's errno.
+    pub fn of(dir: impl AsFd) -> Result<InheritedOptions> {
+        let of = options_of(dir)?;
+        let flags = of.fsx_xflags & !linux_raw_sys::general::FS_XFLAG_HASATTR;
+        Ok(InheritedOptions([flags, of.fsx_projid, of.fsx_extsize, of.fsx_cowextsize]))
+    }
+
+    /// # Errors
+    /// The kernel's errno.
+    pub fn set(self, dir: impl AsFd) -> Result<()> {
+        let InheritedOptions([fsx_xflags, fsx_projid, fsx_extsize, fsx_cowextsize]) = self;
+        let before = options_of(&dir)?;
+        set_options(dir, fsxattr { fsx_xflags, fsx_projid, fsx_extsize, fsx_cowextsize, ..before })
+    }
+}
+
 /// The unit in which XFS reserves blocks for copy-on-write, if the file or directory has its own.
 ///
 /// # Errors

@@ -44,7 +44,12 @@ impl State {
         }
         pending.abandoned = true;
         // What is sent again in its place; the data of a write is not kept.
-        let instead = proto::Call { op: Some(Op::Statfs(proto::StatFs::default())), ..pending.call };
+        let instead = proto::Call {
+            op: Some(Op::Statfs(proto::StatFs::default())),
+            after_change: 0,
+            held: Vec::new(),
+            ..pending.call
+        };
         let given_up = std::mem::replace(&mut pending.call, instead);
         self.leave_lock_wait(&given_up);
         self.cancelled.fetch_add(1, Ordering::Release);
@@ -89,9 +94,9 @@ impl Channel {
         let instead = proto::Call {
             id,
             cred: Some(proto::Cred::default()),
-            resent: false,
             first_sent_unix_ms: unix_ms(),
             op: Some(Op::Statfs(proto::StatFs::default())),
+            ..proto::Call::default()
         };
         // As in `touched`: the lock must not take the next one of its owner along.
         let locked = if let Op::Setlk(set) = &undo { proto::file_id(set.file).ok() } else { None };

@@ -21,10 +21,12 @@
 mod cancelled;
 pub(crate) mod guest_disks;
 mod offline;
+mod router;
 mod signals;
 pub(crate) mod unanswered;
 mod unsynced;
 
+pub(crate) use router::{Passage, Route, Router};
 pub(crate) use signals::Signal;
 
 use crate::client::channel::guest_disks::GuestDisks;
@@ -39,7 +41,7 @@ use rustix::io::Errno;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 /// What came of an interrupt.
@@ -93,7 +95,7 @@ pub(crate) struct Answerer {
 /// there is none. It runs in the thread that received, expired or interrupted the call and must not block.
 pub(crate) type OnDone = Box<dyn FnOnce(Result<proto::Reply, Errno>) + Send>;
 
-/// A call that was not started because too many are under way; [`Channel::start_waiting`] waits for a place.
+/// A call that cannot be started without blocking, as when too many are under way; [`Channel::start_waiting`] does that.
 pub(crate) struct NotStarted {
     pub(crate) op: Op,
     pub(crate) done: OnDone,
@@ -282,6 +284,7 @@ pub(crate) struct Channel {
     deadlines: Condvar,
     /// Runs [`Channel::watch`].
     watcher: OnceLock<Service>,
+    router: OnceLock<Weak<dyn Router>>,
     /// See [`offline`].
     offline: AtomicBool,
     next_call: AtomicU64,
@@ -352,6 +355,7 @@ impl Channel {
             settled: Condvar::new(),
             deadlines: Condvar::new(),
             watcher: OnceLock::new(),
+            router: OnceLock::new(),
             offline: AtomicBool::new(false),
             next_call: AtomicU64::new(first_call),
             tenure: AtomicU64::new(1),
@@ -388,6 +392,17 @@ impl Channel {
     /// Epoch of the ownership that the session belongs to.
     pub(crate) fn epoch(&self) -> Epoch {
         self.state.lock().epoch
+    }
+
+    /// True if the coordinator of that epoch is connected.
+    pub(crate) fn is_linked_in(&self, epoch: Epoch) -> bool {
+        let state = self.state.lock();
+        state.link.is_some() && state.epoch == epoch
+    }
+
+    /// Acknowledged changes of these files and directories are lost, so their next sync fails.
+    pub(crate) fn changes_lost(&self, files: impl Iterator<Item = FileId>) {
+        self.state.lock().changes.lose(files);
     }
 
     /// Which calls earlier coordinators may have received.
@@ -471,7 +486,30 @@ impl Channel {
     fn run(
         &self,
         caller: Caller,
-        op: Op,
+        mut op: Op,
+        on_reply: Option<OnReply>,
+        timeout: Duration,
+        reclaim: bool,
+    ) -> Result<proto::Reply, Errno> {
+        let route = if reclaim { None } else { self.route(caller, &mut op, true) };
+        let mut passage = match route.unwrap_or(Route::Send(Passage::default())) {
+            Route::Send(passage) => passage,
+            Route::Answered(outcome) => {
+                let answerer = self.state.lock().answerer();
+                outcome.iter().zip(on_reply).for_each(|(reply, on_reply)| on_reply(reply, answerer));
+                return outcome;
+            }
+        };
+        let sent = Passage { held: std::mem::take(&mut passage.held), on_end: None, ..passage };
+        let mut outcome = self.send_and_wait(caller, (op, sent), on_reply, timeout, reclaim);
+        passage.end(outcome.as_mut().ok());
+        outcome
+    }
+
+    fn send_and_wait(
+        &self,
+        caller: Caller,
+        op: (Op, Passage),
         on_reply: Option<OnReply>,
         timeout: Duration,
         reclaim: bool,
@@ -494,30 +532,52 @@ impl Channel {
     ///
     /// # Errors
     /// Too many calls are under way.
-    pub(crate) fn start(&self, caller: Caller, op: Op, done: OnDone) -> Result<(), Box<NotStarted>> {
+    pub(crate) fn start(&self, caller: Caller, mut op: Op, done: OnDone) -> Result<(), Box<NotStarted>> {
+        let mut passage = match self.route(caller, &mut op, false) {
+            Some(Route::Send(passage)) => passage,
+            Some(Route::Answered(outcome)) => {
+                done(outcome);
+                return Ok(());
+            }
+            None => return Err(Box::new(NotStarted { op, done })),
+        };
         let state = self.state.lock();
         let is_full = state.is_full() && !is_lock_wait(&op);
         // Unlocks and registrations must precede later requests. The numbers of locks and handles bound them.
         let keeps_place = is_unlock(&op) || matches!(&op, Op::Open(open) if open.is_registration());
         if (is_full || state.is_held_up(&op)) && !state.closed && !keeps_place {
+            drop(state);
+            passage.end(None);
             return Err(Box::new(NotStarted { op, done }));
         }
-        self.start_locked(state, caller, op, done);
+        let done = passage.before(done);
+        self.start_locked(state, caller, (op, passage), done);
         Ok(())
     }
 
     /// As [`Channel::start`]; waits for a place among the calls under way.
-    pub(crate) fn start_waiting(&self, caller: Caller, op: Op, done: OnDone) {
+    pub(crate) fn start_waiting(&self, caller: Caller, mut op: Op, done: OnDone) {
+        let mut passage = match self.route(caller, &mut op, true).unwrap_or(Route::Send(Passage::default())) {
+            Route::Send(passage) => passage,
+            Route::Answered(outcome) => return done(outcome),
+        };
+        let done = passage.before(done);
         let deadline = Instant::now() + if is_lock_wait(&op) { WAIT_MAX } else { self.timeout(caller) };
         let mut state = self.state.lock();
         if let Err(errno) = self.wait_for_place(&mut state, caller, &op, deadline) {
             drop(state);
             return done(Err(errno));
         }
-        self.start_locked(state, caller, op, done);
+        self.start_locked(state, caller, (op, passage), done);
     }
 
-    fn start_locked(&self, mut state: MutexGuard<'_, State>, caller: Caller, op: Op, done: OnDone) {
+    fn start_locked(
+        &self,
+        mut state: MutexGuard<'_, State>,
+        caller: Caller,
+        (op, passage): (Op, Passage),
+        done: OnDone,
+    ) {
         if state.closed {
             drop(state);
             return done(Err(Errno::SHUTDOWN));
@@ -537,7 +597,7 @@ impl Channel {
         let is_limited = !is_lock_wait(&op) && !self.guests.contains(caller.handle);
         let deadline = is_limited.then(|| Instant::now() + self.op_timeout);
         let run = Run { done: Some(done), request: caller.request, deadline, on_timeout: Errno::IO };
-        self.enter(&mut state, caller, op, End::Run(run), None, false);
+        self.enter(&mut state, caller, (op, passage), End::Run(run), None, false);
         // Every deadline is as far away as the one before, so a thread that sleeps until one need not be woken.
         if !state.watched {
             self.check_deadlines(&mut state);
@@ -588,7 +648,7 @@ impl Channel {
     fn begin(
         &self,
         caller: Caller,
-        op: Op,
+        (op, passage): (Op, Passage),
         waiter: &Arc<Waiter>,
         on_reply: Option<OnReply>,
         deadline: Instant,
@@ -598,14 +658,15 @@ impl Channel {
         if reclaim && state.link.is_none() || caller.bound && !state.open {
             return Err(Errno::NOTCONN);
         }
-        // The calls that fill the table are themselves waiting for the reclaim.
-        if !reclaim {
+        // The calls that fill the table are themselves waiting for these.
+        let is_awaited = reclaim || matches!(op, Op::Directory(_));
+        if !is_awaited {
             self.wait_for_place(&mut state, caller, &op, deadline)?;
         }
         if state.closed {
             return Err(Errno::SHUTDOWN);
         }
-        if self.is_offline() && !reclaim {
+        if self.is_offline() && !is_awaited {
             return Err(Errno::NOMEDIUM);
         }
         if self.guests.is_displaced(caller.handle) || self.is_outdated(caller) {
@@ -615,7 +676,7 @@ impl Channel {
         if self.ends_early(&mut state, caller, Some(&op)) {
             waiter.slot.lock().interrupted = true;
         }
-        Ok(self.enter(&mut state, caller, op, End::Thread(waiter.clone()), on_reply, reclaim))
+        Ok(self.enter(&mut state, caller, (op, passage), End::Thread(waiter.clone()), on_reply, reclaim))
     }
 
     /// Puts a call into the table and sends it, if calls go out now.
@@ -623,7 +684,7 @@ impl Channel {
         &self,
         state: &mut State,
         caller: Caller,
-        op: Op,
+        (op, Passage { after_change, held, .. }): (Op, Passage),
         end: End,
         on_reply: Option<OnReply>,
         reclaim: bool,
@@ -640,6 +701,8 @@ impl Channel {
             }),
             resent: false,
             first_sent_unix_ms: unix_ms(),
+            after_change,
+            held,
             op: Some(op),
         };
         let sent = self.unanswered.enter(caller.request, &mut call);
@@ -936,9 +999,9 @@ impl Channel {
         let call = proto::Call {
             id,
             cred: Some(proto::Cred::default()),
-            resent: false,
             first_sent_unix_ms: unix_ms(),
             op: Some(op),
+            ..proto::Call::default()
         };
         link.send(proto::ClientMessage { epoch: state.epoch.0, body: Some(Out::Call(call)) });
     }

@@ -53,6 +53,15 @@ pub(crate) struct NotedCall {
     flock: bool,
 }
 
+/// A change that this node has made by itself for a request, under a directory delegation.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LocalChange {
+    pub(crate) number: u64,
+    pub(crate) file: FileId,
+    /// The handle that it opens, or 0.
+    pub(crate) handle: u64,
+}
+
 /// What a call may have taken for a program that does not know of it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Taken {
@@ -90,7 +99,43 @@ impl Unanswered {
         if request == 0 || !self.restart_file.is_kept() {
             return false;
         }
-        let Some((kind, detail)) = call.op.as_ref().and_then(kind_of) else { return false };
+        let Some(kind) = call.op.as_ref().and_then(kind_of) else { return false };
+        let before = self.note(request, kind, NotedCall::of(call));
+        before.map(|before| before.give(call)).is_some()
+    }
+
+    /// Call this before the change takes effect.
+    pub(crate) fn note_change(&self, request: u64, LocalChange { number, file, handle }: LocalChange) {
+        if request != 0 && self.restart_file.is_kept() {
+            self.note(
+                request,
+                (LOCAL_CHANGE, 0),
+                NotedCall { id: number, file, handle, ..NotedCall::default() },
+            );
+        }
+    }
+
+    /// The changes after number `last` were noted, but have not taken effect.
+    pub(crate) fn forget_changes_after(&self, last: u64) {
+        for calls in self.by_request.lock().values_mut() {
+            let void = calls.extract_if(.., |noted| noted.key.1[1] == LOCAL_CHANGE && noted.call.id > last);
+            void.for_each(|noted| self.restart_file.remove(noted.key));
+        }
+    }
+
+    /// The change that a previous csvfs has made for this request.
+    pub(crate) fn local_change(&self, request: u64) -> Option<LocalChange> {
+        self.previous(request, |Noted { key, call, .. }| {
+            (key.1[1] == LOCAL_CHANGE).then_some(LocalChange {
+                number: call.id,
+                file: call.file,
+                handle: call.handle,
+            })
+        })
+    }
+
+    /// Returns the call of a previous process instead, if there is one.
+    fn note(&self, request: u64, (kind, detail): (u64, u64), call: NotedCall) -> Option<NotedCall> {
         let request = request & !SENT_AGAIN;
         let key = Key(Kind::Call, [request, kind, detail, 0]);
         let mut by_request = self.by_request.lock();
@@ -100,14 +145,13 @@ impl Unanswered {
         });
         if let Some(noted) = calls.iter_mut().find(|noted| noted.key == key && noted.sent != Sent::Here) {
             noted.sent = Sent::Here;
-            noted.call.give(call);
-            return true;
+            return Some(noted.call);
         }
-        let noted = Noted { key, call: NotedCall::of(call), sent: Sent::Here };
+        let noted = Noted { key, call, sent: Sent::Here };
         calls.retain(|old| old.key != key);
         calls.push(noted);
         self.restart_file.put(key, noted.call.write());
-        false
+        None
     }
 
     /// The kernel has been answered.
@@ -134,7 +178,7 @@ impl Unanswered {
         }
     }
 
-    fn previous(&self, request: u64, of: impl Fn(&Noted) -> Option<u64>) -> Option<u64> {
+    fn previous<T>(&self, request: u64, of: impl Fn(&Noted) -> Option<T>) -> Option<T> {
         if request & SENT_AGAIN == 0 {
             return None;
         }
@@ -149,12 +193,13 @@ impl Unanswered {
     /// The number of the open file that this request has made before, or was going to make.
     pub(crate) fn handle(&self, request: u64) -> Option<u64> {
         self.previous(request, |noted| (makes_handle(noted.key)).then_some(noted.call.handle))
+            .or_else(|| self.local_change(request).map(|change| change.handle).filter(|handle| *handle != 0))
     }
 
     /// Was a name to be changed by this request when it was sent first? Then it may not stand for the same
     /// any more.
     pub(crate) fn has_renamed(&self, request: u64) -> bool {
-        self.previous(request, |noted| (noted.key.1[1] == RENAME).then_some(0)).is_some()
+        self.previous(request, |noted| matches!(noted.key.1[1], RENAME | LOCAL_CHANGE).then_some(0)).is_some()
     }
 
     /// Has the previous csvfs sent this write to the coordinator? Then only the coordinator knows its outcome.
@@ -199,6 +244,7 @@ const CREATE: u64 = 2;
 const SETLK: u64 = 3;
 const RENAME: u64 = 4;
 const WRITE: u64 = 16;
+const LOCAL_CHANGE: u64 = 17;
 
 /// A number for each operation that is not to be done twice, and what else tells it from others of its
 /// request. It is written down, so a number keeps its meaning.
@@ -246,6 +292,7 @@ fn kind_of(op: &Op) -> Option<(u64, u64)> {
         | Op::RedirectRight(_)
         | Op::Snapshot(_)
         | Op::ChangeRanges(_)
+        | Op::Directory(_)
         | Op::Trim(_) => return None,
     };
     Some((kind, 0))

@@ -101,6 +101,10 @@ impl UnsyncedChanges {
         self.written_back = Some(epoch);
     }
 
+    pub(super) fn lose(&mut self, files: impl Iterator<Item = FileId>) {
+        files.for_each(|file| entry(&mut self.lost, Some(file)).is_untold = true);
+    }
+
     /// Another coordinator follows that of `epoch`.
     pub(super) fn ended(&mut self, epoch: Epoch) {
         let unsynced = std::mem::take(&mut self.unsynced);
