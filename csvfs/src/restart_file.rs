@@ -56,9 +56,11 @@ pub(crate) enum Kind {
     Quiet,
     /// Appends and attributes that were acknowledged and not sent.
     Gathered,
+    /// The change log that is open.
+    Changes,
 }
 
-const KINDS: [Kind; 17] = [
+const KINDS: [Kind; 18] = [
     Kind::Format,
     Kind::Session,
     Kind::Lease,
@@ -76,6 +78,7 @@ const KINDS: [Kind; 17] = [
     Kind::Barred,
     Kind::Quiet,
     Kind::Gathered,
+    Kind::Changes,
 ];
 
 /// Names a record: what it is about, and of which thing.

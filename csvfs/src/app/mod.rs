@@ -367,6 +367,7 @@ impl App {
         let app = self.clone();
         std::thread::spawn(move || {
             app.client.gatherer.stop();
+            app.client.directories.set_stopped(true);
             app.client.syncer.commit_all();
             app.device.unmount();
             // Open files keep the connection alive; they must not keep the volume from being handed over.

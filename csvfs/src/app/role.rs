@@ -109,10 +109,11 @@ impl App {
                 self.coordinator(role, epoch)?.nodes_hang(nodes);
                 Ok(())
             }
-            RoleOrder::Nodes { nodes, .. } => {
+            RoleOrder::Nodes { nodes, feature_level } => {
                 if let Role::Owner(owner) = role {
                     let named = nodes.iter().map(|node| (node.id, node.name.clone())).collect();
                     owner.coordinator.set_nodes(named);
+                    owner.coordinator.set_feature_level(feature_level);
                 }
                 let followed = match role {
                     Role::Follower { epoch, owner, addr, .. } => {

@@ -157,6 +157,7 @@ impl Takeover<'_> {
             .mount(&device, &label, order.epoch)
             .and_then(|fs| Ok(Coordinator::start(fs, options)?))
             .with_context(|| format!("cannot take ownership of volume {name}"))?;
+        coordinator.set_feature_level(order.feature_level);
         self.heartbeat.health.watch(order.epoch, coordinator.fs().damage().clone(), was_checked);
         if let Some(end) = grows_to {
             self.grow(&coordinator, end);

@@ -10,12 +10,14 @@
 //! | [`io`] | Blocks, direct or redirected |
 //! | [`layouts`] | Requesting, using and returning layouts |
 //! | [`data`] | Reads, writes and syncs that may block |
+//! | [`directories`] | Changes that this node makes by itself in delegated directories |
 //!
 //! [`VolumeClient`] builds these parts, and passes the coordinator's messages to them.
 
 pub(crate) mod cache;
 pub(crate) mod channel;
 pub(crate) mod data;
+pub(crate) mod directories;
 pub(crate) mod inode;
 pub(crate) mod io;
 pub(crate) mod layouts;
@@ -35,6 +37,7 @@ use crate::client::cache::pages::CachedPages;
 use crate::client::cache::read_ahead::ReadAhead;
 use crate::client::channel::{Channel, Signal};
 use crate::client::data::{Gatherer, PageWriter, Reader, Services, Syncer, Writer};
+use crate::client::directories::Directories;
 use crate::client::inode::InodeTable;
 use crate::client::io::blocks::BlockIo;
 use crate::client::io::path::LunPath;
@@ -102,6 +105,7 @@ pub(crate) struct VolumeClient {
     pub(crate) syncer: Arc<Syncer>,
     pub(crate) delegations: Arc<Delegations>,
     pub(crate) gatherer: Arc<Gatherer>,
+    pub(crate) directories: Arc<Directories>,
 }
 
 /// What a [`VolumeClient`] is made of.
@@ -140,6 +144,7 @@ impl VolumeClient {
         let pages = PageWriter::new(&base, &lower, &reader, &writer);
         let syncer = Syncer::new(&base, &lower);
         let gatherer = Gatherer::new(&base, &lower, &writer, &syncer);
+        let directories = Directories::new(&base, &lower, &gatherer, session.first_number());
         let cached_pages = CachedPages::new(&base, &lower.meta, &lower.attrs, &lower.kernel, &lower.files);
         let handovers = Handovers::new(&base.chan, &cached_pages);
         let page_rights = PageRights::new(&base, &lower.files, &lower.kernel, &handovers);
@@ -184,6 +189,7 @@ impl VolumeClient {
             syncer,
             delegations,
             gatherer,
+            directories,
         };
         client.go_on(open::open_files(&client.restart_file).1);
         client
@@ -196,6 +202,7 @@ impl VolumeClient {
         } else {
             self.delegations.set_stopped(false)
         }
+        self.directories.set_stopped(on);
         if self.chan.set_offline(on) {
             self.path.claim.give_up();
             self.modes.wake();
@@ -226,6 +233,7 @@ impl VolumeClient {
     /// Is nothing under way that [`VolumeClient::suspend`] came too late for?
     pub(crate) fn is_quiet(&self) -> bool {
         self.inodes.all().iter().all(|inode| inode.io.lock().cache.in_flight() == 0)
+            && self.directories.is_quiet()
     }
 
     /// Leases count again. What was held before is not used any more: the lease was over.

@@ -73,7 +73,7 @@ impl VolumeClient {
         if layouts {
             self.reclaim_layouts(&handles.iter().map(|(_, open)| open.file).collect())?;
         }
-        Ok(())
+        self.directories.reclaim()
     }
 
     pub(super) fn give_up_sizes(&self) {

@@ -83,6 +83,7 @@ impl VolumeClient {
             self.give_up_sizes();
             self.lease.renew(hello_ms);
             self.chan.open(true);
+            self.directories.connected();
             self.events.report("session-resumed", format!("session resumed in epoch {epoch}"));
             return Ok(());
         }
@@ -143,6 +144,7 @@ impl VolumeClient {
     /// Call this when the connection to the coordinator is lost.
     pub(crate) fn disconnected(&self) {
         self.chan.unlinked();
+        self.directories.disconnected();
         self.redirector.port.set_offer(Offer::NoSession);
         self.inodes.all().iter().for_each(|inode| inode.io.lock().cache.disconnected());
     }
@@ -187,16 +189,9 @@ impl VolumeClient {
                 proto::file_id(recall.file).into_iter().for_each(|file| self.page_rights.recalled(file));
             }
             In::Invalidate(invalidate) => {
-                if let Ok(file) = proto::file_id(invalidate.file) {
-                    self.meta.invalidate(file, invalidate.names);
-                    self.files.leased.lease_broken(file);
-                    // Another call has changed its attributes, as an unlink does.
-                    self.gatherer.recalled(file, || ());
-                    if let Some(inode) = self.inodes.by_file(file).filter(|_| invalidate.attr) {
-                        self.kernel.size_stale(&inode);
-                        self.cached_pages.lease_broken(&inode);
-                    }
-                }
+                proto::file_id(invalidate.file)
+                    .into_iter()
+                    .for_each(|file| self.lease_broken(file, &invalidate));
                 self.chan.post(Out::InvalidateAck(proto::InvalidateAck { id: invalidate.id }));
             }
             In::DelegationRecall(proto::DelegationRecall { id, file }) => {
@@ -206,6 +201,10 @@ impl VolumeClient {
                     move || chan.post_in(epoch, Out::InvalidateAck(proto::InvalidateAck { id }));
                 self.gatherer.recalled(proto::file_id(file).unwrap_or_default(), acknowledge);
             }
+            In::DirectoryRecall(recall) => {
+                self.directories.recalled(&recall);
+                self.chan.post(Out::InvalidateAck(proto::InvalidateAck { id: recall.id }));
+            }
             In::ModeOrder(order) => {
                 self.modes.ordered(order.fs_redirected, order.maintenance);
                 self.report_status();
@@ -213,6 +212,7 @@ impl VolumeClient {
             In::Revoked(revoked) => {
                 self.lease.end();
                 self.chan.end_tenure();
+                self.directories.disconnected();
                 self.gatherer.end_all();
                 self.meta.clear();
                 self.drop_layouts();
@@ -226,8 +226,18 @@ impl VolumeClient {
                     self.layouts.returned_sizes.confirm(file, written.up_to_seq);
                 }
             }
-            In::DirectoryRecall(_) => {}
             In::Welcome(_) => tracing::warn!("ignoring a duplicate Welcome"),
+        }
+    }
+
+    fn lease_broken(&self, file: FileId, invalidate: &proto::Invalidate) {
+        self.meta.invalidate(file, invalidate.names);
+        self.files.leased.lease_broken(file);
+        // Another call has changed its attributes, as an unlink does.
+        self.gatherer.recalled(file, || ());
+        if let Some(inode) = self.inodes.by_file(file).filter(|_| invalidate.attr) {
+            self.kernel.size_stale(&inode);
+            self.cached_pages.lease_broken(&inode);
         }
     }
 

@@ -33,6 +33,7 @@ use proto::call::Op;
 use proto::reply::Body;
 use rustix::io::Errno;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// The kernel is to ask again the next time.
@@ -224,6 +225,7 @@ impl Meta {
         attr: &proto::Attr,
         asked: Instant,
     ) {
+        inode.found_in.store(at.dir.ino, Ordering::Relaxed);
         let is_dir = attr.mode & libc::S_IFMT == libc::S_IFDIR && !matches!(at.name, b"." | b"..");
         let (nodeid, old) = (inode.nodeid, is_dir.then(|| inode.set_name(header.nodeid, at.name)).flatten());
         let is_moved = old.is_some() || (is_dir && self.moved_dirs.is_dropping(nodeid));
@@ -252,6 +254,7 @@ impl Meta {
     /// The answer about a name of which the kernel may keep everything.
     fn whole_entry(&self, at: InDir<'_>, thread: u32) -> Option<Vec<u8>> {
         let (inode, attr) = self.client.attrs.entry_for_kernel(at, thread)?;
+        inode.found_in.store(at.dir.ino, Ordering::Relaxed);
         Some(abi::whole_entry_out(&self.shown(&inode, &attr), KEEP))
     }
 
@@ -286,7 +289,7 @@ impl Meta {
                 }
                 Some(Known::Absent) => return Err(Errno::NOENT),
                 // A call that was given up may still make a name behind the listing's back.
-                None if self.client.chan.has_cancelled() => {}
+                None if self.client.chan.has_cancelled() || self.client.directories.holds(dir) => {}
                 None => {
                     let whole = known.wants_listing(dir).then_some((0, READDIR_BYTES, false));
                     let ahead = || known.missed(dir, name).map(|(cookie, bytes)| (cookie, bytes, true));

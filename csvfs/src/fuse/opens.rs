@@ -157,11 +157,10 @@ impl Meta {
         let (dir, name) = self.place(header, abi::name(name))?;
         let handle = self.client.files.new_handle(header.unique);
         let name = bytes::Bytes::copy_from_slice(name);
-        let ticket = self
-            .client
-            .delegations
-            .ticket()
-            .filter(|_| allows_gathering(flags) && !self.client.path.is_coordinator());
+        let ticket = self.client.delegations.ticket().filter(|_| {
+            allows_gathering(flags)
+                && (!self.client.path.is_coordinator() || self.client.directories.holds(dir))
+        });
         let op = proto::Create {
             parent: Some(dir.into()),
             name: name.clone(),

@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use uuid::Uuid;
 
 /// The highest feature level that this software knows.
-pub const FEATURE_LEVEL: u32 = 11;
+pub const FEATURE_LEVEL: u32 = 12;
 
 /// A command with its time and its sender; what goes through the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -20,7 +20,7 @@ fn kind_of(local: &str) -> Option<EventKind> {
         "witness-failed" | "take-failed" | "step-failed" | "no-lun" | "smbd-failed" | "unmount-stuck"
         | "io-stuck" | "csvfs-stuck" | "csvfs-silent" | "files-hidden" | "start-failed" | "wrong-disk"
         | "io-error" | "lun-error" | "file-system-failed" | "data-lost" | "lock-lost" | "not-registered"
-        | "intents-lost" | "panic" | "multipath" | "snapshot-pruned" | "requests-hung" => {
+        | "intents-lost" | "changes-lost" | "panic" | "multipath" | "snapshot-pruned" | "requests-hung" => {
             EventKind::StorageProblem
         }
         "resource-restarted" => EventKind::ResourceRestarted,

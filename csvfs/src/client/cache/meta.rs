@@ -257,6 +257,11 @@ impl MetaCache {
         }
     }
 
+    /// The file that has a name, whether or not its attributes are known.
+    pub(crate) fn leased_name(&self, at: InDir<'_>) -> Option<FileId> {
+        self.tables.lock().name(at.dir, at.name).flatten()
+    }
+
     /// May the kernel keep that a name stands for this file? `thread` has asked for it.
     pub(crate) fn expose_name(&self, at: InDir<'_>, file: FileId, thread: u32) -> bool {
         let mut tables = self.tables.lock();

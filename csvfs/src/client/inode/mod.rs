@@ -60,6 +60,8 @@ pub(crate) struct Inode {
     is_unflushed: AtomicBool,
     /// Of a directory: the name under which the kernel has it.
     name: Mutex<Option<Name>>,
+    /// The inode number of the directory in which it was last looked up.
+    pub(crate) found_in: AtomicU64,
     /// Of a directory: what was shown last. One that is removed while somebody has it open keeps that.
     pub(crate) last_shown: Mutex<Option<Box<proto::Attr>>>,
     /// Of a symbolic link, which cannot change while the file exists.
@@ -502,6 +504,7 @@ impl Inode {
             io_ended: Condvar::new(),
             commits: Mutex::default(),
             in_order: InOrder::default(),
+            found_in: AtomicU64::new(0),
             is_delegated: AtomicBool::new(false),
             has_gathered: AtomicBool::new(false),
             pages: Mutex::default(),

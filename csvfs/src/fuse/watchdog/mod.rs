@@ -214,7 +214,7 @@ fn queue_waits_for_nothing(client: &VolumeClient) -> bool {
     };
     let is_quiet = |_| {
         std::thread::sleep(POLL_PAUSE);
-        !client.chan.has_calls() && client.is_quiet()
+        !client.chan.has_calls() && client.is_quiet() && !client.directories.is_closing()
     };
     storage_responds(client) && may_do_io() && (0..QUIET_TRIES).any(is_quiet)
 }
