@@ -23,3 +23,4 @@ pub(crate) mod redirected;
 mod returned_sizes;
 mod shared_lab;
 mod thin_images;
+mod trees;
