@@ -35,7 +35,7 @@ pub(crate) async fn serve(service: &Snapshots, call: &Call, op: SnapshotCall) ->
 /// The paths that a request resolves, apart from a restore's.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the others use only snapshots")]
 fn paths(request: &Request) -> Vec<&String> {
-    use csv_types::subvolume::Request::{Put, Remove};
+    use csv_types::subvolume::Request::Remove;
     match request {
         Request::Begin { from: Some(dir), .. } => vec![dir],
         Request::Begin { label, .. } => label.paths.iter().collect(),
@@ -44,7 +44,7 @@ fn paths(request: &Request) -> Vec<&String> {
         Request::Compare { old, new, .. } => old.iter().chain([new]).collect(),
         Request::Compact(step) => vec![&step.path],
         Request::Deduplicate(step) => vec![&step.source, &step.target],
-        Request::Subvolumes { request: Put { name, .. } | Remove(name) } => vec![name],
+        Request::Subvolumes { request: Remove(name) } => vec![name],
         _ => Vec::new(),
     }
 }
@@ -76,7 +76,10 @@ async fn run(caller: Caller<'_>, request: Request) -> Result<Reply> {
     // A reservation would refuse what a node has gathered and acknowledged before.
     let reserves = matches!(request, Request::Reserve { .. } | Request::Replace(_));
     let mut excluded = Vec::new();
-    if reserves {
+    // A lower limit would refuse acknowledged changes too.
+    if reserves
+        || matches!(request, Request::Subvolumes { request: csv_types::subvolume::Request::Put { .. } })
+    {
         excluded.push(service.directories.exclude_all().await?);
     }
     for path in paths(&request) {
