@@ -81,7 +81,14 @@ impl Directories {
         // After the lease, the log may have been replayed already.
         let is_own = || self.lease.lasts() && self.chan.tenure() == tenure;
         let is_written = is_own() && self.write(id, &extents, offset, &blocks) && is_own();
-        self.state.lock().log(id).filter(|_| is_written).map(|log| log.backlog.logged(last)).is_some()
+        if let Some(log) = self.state.lock().log(id).filter(|_| is_written) {
+            log.backlog.logged(last);
+            // A change that was made during this write has woken nobody.
+            if log.backlog.unsafe_since().is_some() {
+                self.to_log.notify_one();
+            }
+        }
+        is_written
     }
 
     fn write(&self, id: LogId, extents: &[LayoutExtent], offset: u64, blocks: &[u8]) -> bool {
