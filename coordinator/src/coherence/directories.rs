@@ -23,6 +23,8 @@ impl Drop for Excluded {
 #[derive(Clone)]
 pub(crate) struct Directories {
     pub(super) state: Arc<State>,
+    /// It is never delegated.
+    pub(super) root: FileId,
 }
 
 impl Directories {
@@ -35,7 +37,9 @@ impl Directories {
     /// Waits until the file system has all changes of an object, and keeps it so. `by` is the node that needs it.
     pub(crate) async fn exclude(&self, file: FileId, by: NodeId) -> Result<Excluded, Errno> {
         let blocked = self.block(Some(file));
-        self.await_inherited().await?;
+        if file != self.root && self.state.lock().may_be_inherited(file) {
+            self.await_inherited().await?;
+        }
         let holder = self.state.lock().directories.holder(file);
         if let Some(holder) = holder {
             let _counts_as_awaited = self.state.lock().recall_directory(holder, Some(file), holder != by);

@@ -58,7 +58,7 @@ impl Coherence {
         let writers =
             Writers { state: state.clone(), fs: fs.clone(), holders: holders.clone(), sizes: sizes.clone() };
         let delegations = Delegations { state: state.clone() };
-        let directories = Directories { state: state.clone() };
+        let directories = Directories { state: state.clone(), root: fs.root() };
         Coherence {
             state,
             fs,

@@ -2,6 +2,7 @@
 
 use super::names::Namespace;
 use crate::backing::{Slot, State};
+use crate::coherence::Excluded;
 use crate::journal::Once;
 use crate::request::{Call, Done, Fail};
 use crate::snapshots::{Catalog, Subvolumes};
@@ -14,6 +15,15 @@ const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
 
 impl Namespace {
+    /// Ends the delegation of what has a name. A holder that hangs must not be waited for with the parent locked.
+    async fn recall_named(&self, call: &Call, dir: FileId, name: &[u8]) -> Result<Option<Excluded>, Errno> {
+        let has_logs = !self.state.lock().directories.nodes().is_empty();
+        match has_logs.then(|| file_id(self.fs.names().lookup(dir, name).ok()?.file).ok()).flatten() {
+            Some(file) => self.directories.exclude(file, call.at.node).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
     pub(crate) async fn unlink(&self, call: &Call, unlink: Unlink) -> Result<Done, Fail> {
         let (parent, name) = (file_id(unlink.parent)?, component(&unlink.name)?);
         if call.applied.is_some() {
@@ -57,6 +67,7 @@ impl Namespace {
         if call.applied.is_some() {
             return Ok(Done::nothing());
         }
+        let _recalled = self.recall_named(call, parent, name).await?;
         let (dir, _excluded) = {
             let _names = self.state.locks.exclusive(parent).await;
             let dir = file_id(self.fs.names().lookup(parent, name)?.file)?;
@@ -77,6 +88,10 @@ impl Namespace {
             return Ok(Done::nothing());
         }
         let mut changes = vec![Change::directory_told(parent), Change::directory_told(new_parent)];
+        let _recalled = (
+            self.recall_named(call, parent, name).await?,
+            self.recall_named(call, new_parent, new_name).await?,
+        );
         let mut excluded = Vec::new();
         {
             // In order of their ids, so that two renames cannot wait for each other.

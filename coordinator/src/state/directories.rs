@@ -155,6 +155,12 @@ impl DirectoryTable {
 }
 
 impl Core {
+    /// True if a log of the previous coordinator may have the object. That never has a file which another node has open.
+    pub(crate) fn may_be_inherited(&self, file: FileId) -> bool {
+        let mut inherited = self.directories.logs.iter().filter(|(_, log)| log.stage == Stage::Inherited);
+        inherited.any(|(node, _)| self.opens.file(file).count == 0 || self.opens.is_open_by(*node, file))
+    }
+
     pub(crate) fn may_delegate_directory(&self, node: NodeId, dir: FileId, reading: Reading) -> bool {
         self.directories.is_free(dir, reading)
             && !self.phases.is_in_maintenance()

@@ -57,6 +57,10 @@ impl OpenTable {
         Ok(())
     }
 
+    pub(crate) fn is_open_by(&self, node: NodeId, file: FileId) -> bool {
+        self.handles.get(&node).is_some_and(|handles| handles.values().any(|open| *open == file))
+    }
+
     /// A repetition returns `None`, because a node never reuses a handle.
     pub(super) fn close(&mut self, node: NodeId, handle: u64) -> Option<FileId> {
         self.handles.get_mut(&node)?.remove(&handle).inspect(|file| self.release(*file))
