@@ -11,18 +11,20 @@ use csv_types::FileId;
 use rustix::io::Errno;
 use std::sync::atomic::Ordering;
 
-/// With less free space, changes are synchronous and so report a full volume or subvolume themselves.
-const ROOM_BYTES: u64 = 192 << 20;
+/// With less free space, no directory is granted, so that calls report a full volume or subvolume themselves.
+pub(super) const ROOM_BYTES: u64 = 192 << 20;
 const ROOM_INODES: u64 = 4096;
 /// Of one log, and of those with spares and a credit.
 const CLASSES_MAX: usize = 256;
 const STOCKS_MAX: usize = 4;
+/// What the credits of a log take from that space.
+pub(super) const CREDITS_BYTES: u64 = STOCKS_MAX as u64 * csv_proto::change_log::CREDIT_BYTES;
 const SPARES_MAX: u32 = 512;
 
 impl Delegator {
-    pub(super) fn has_room(&self, dir: FileId) -> bool {
+    pub(super) fn has_room(&self, dir: FileId, bytes: u64) -> bool {
         self.fs.projects().statfs(dir).is_ok_and(|space| {
-            space.bavail.saturating_mul(space.frsize.into()) >= ROOM_BYTES && space.ffree >= ROOM_INODES
+            space.bavail.saturating_mul(space.frsize.into()) >= bytes && space.ffree >= ROOM_INODES
         })
     }
 
@@ -44,7 +46,7 @@ impl Delegator {
         // Every path begins at the root, so its holder could delay all lookups.
         if dir == self.fs.root()
             || !self.state.lock().may_delegate_directory(node, dir, reading)
-            || !self.has_room(dir)
+            || !self.has_room(dir, ROOM_BYTES)
             || Catalog(&self.snapshots).contains(dir)?
         {
             return Ok(false);

@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// An error of the LUN may be that of a path which is back a moment later.
-const TRIES_MAX: u32 = 10;
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// A path may be back, or space may be free again, a moment later. A node repeats its batch after the same pause.
+const TRIES_MAX: u32 = 100;
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 impl Delegator {
     /// Takes over the logs of the previous coordinator. Call this before the grace period begins.
@@ -121,6 +121,19 @@ impl Delegator {
             return Ok(Body::Progress(progress).into());
         }
         self.directories.until(|table| (!table.is_abandoned(node)).then_some(())).await?;
+        let durable = loop {
+            if let Some(durable) = self.closed_at(node, id) {
+                break durable;
+            }
+            // The first request for a grant has opened it meanwhile.
+            self.state.lock().abandon_log(node);
+            self.directories.until(|table| (!table.is_abandoned(node)).then_some(())).await?;
+        };
+        Ok(Body::Progress(LogProgress { applied: durable, durable, is_closed: true, is_full: false }).into())
+    }
+
+    /// The last durable change of a log, unless that is open.
+    fn closed_at(&self, node: NodeId, id: LogId) -> Option<u64> {
         let slot = self.slot(node);
         let mut slot = slot.lock();
         // A late request for a grant must not open it.
@@ -128,7 +141,7 @@ impl Delegator {
             slot.closed = Some((id, 0));
         }
         let durable = slot.closed.filter(|(closed, _)| *closed == id).map_or(0, |(_, durable)| durable);
-        Ok(Body::Progress(LogProgress { applied: durable, durable, is_closed: true, is_full: false }).into())
+        slot.open.as_ref().is_none_or(|log| log.id != id).then_some(durable)
     }
 
     /// `None` if the log is closed now.
@@ -161,7 +174,11 @@ impl Delegator {
             .classes
             .try_lock()
             .map(|all| Vec::from_iter(all.iter().filter_map(|(_, stock)| Some(stock.as_ref()?.dir))));
-        let is_full = changes.has_used_credit || !stocks.into_iter().flatten().all(|dir| self.has_room(dir));
+        let is_full = changes.has_used_credit
+            || !stocks
+                .into_iter()
+                .flatten()
+                .all(|dir| self.has_room(dir, super::grants::ROOM_BYTES - super::grants::CREDITS_BYTES));
         Ok(Some(LogProgress {
             applied: changes.applied,
             durable: changes.durable,
@@ -178,7 +195,8 @@ impl Delegator {
         changes: &mut ChangeLog,
         errno: Errno,
     ) -> Result<(), Errno> {
-        let may_pass = is_device_error(errno) || matches!(errno, Errno::NOMEM | Errno::MFILE | Errno::NFILE);
+        let may_pass = is_device_error(errno)
+            || matches!(errno, Errno::NOMEM | Errno::MFILE | Errno::NFILE | Errno::NOSPC | Errno::DQUOT);
         if may_pass && log.failures.fetch_add(1, Ordering::Relaxed) < TRIES_MAX {
             return Err(errno);
         }
