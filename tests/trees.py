@@ -115,6 +115,8 @@ class Worker:
 
     def link(self, path):
         new = self.new_path()
+        if self.random.random() < 0.8:
+            new = f"{os.path.dirname(path)}/{os.path.basename(new)}"
         self.tree[new] = self.tree[path]
         self.step(os.link, path, new)
 
@@ -177,7 +179,7 @@ class Worker:
                 (40 * room, self.create, ()),
                 (4 * room, self.mkdir, ()),
                 (1 * room, self.symlink, ()),
-                (1 * room, self.link, ("file",)),
+                (5 * room, self.link, ("file",)),
                 (20, self.unlink, ("file", "link")),
                 (1, self.unlink_open, ("file",)),
                 (12, self.rmdir, ("dir",)),

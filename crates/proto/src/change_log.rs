@@ -17,6 +17,9 @@ pub const BLOCK_BYTES: usize = 4096;
 /// The coordinator sets this much space aside for the changes that it has not applied yet.
 pub const CREDIT_BYTES: u64 = 16 << 20;
 
+/// A larger file is not delegated, so that its space is free when its unlink returns.
+pub const FILE_BYTES_MAX: u64 = 1 << 20;
+
 pub type LogId = [u8; 16];
 
 /// One batch, in whole blocks.
@@ -52,6 +55,7 @@ impl Change {
         use crate::change::Kind;
         let others = match &self.kind {
             Some(Kind::Created(created)) => [created.dir, None, None],
+            Some(Kind::Linked(linked)) => [linked.dir, None, None],
             Some(Kind::Removed(removed)) => [removed.dir, None, None],
             Some(Kind::Moved(moved)) => [moved.dir, moved.new_dir, moved.replaced],
             Some(Kind::Modified(_)) | None => [None; 3],
@@ -64,9 +68,9 @@ impl Change {
     pub fn victim(&self) -> Option<csv_types::FileId> {
         use crate::change::Kind;
         let victim = match self.kind.as_ref()? {
-            Kind::Removed(_) => self.file,
+            Kind::Removed(removed) => self.file.filter(|_| !removed.has_other_name),
             Kind::Moved(moved) => moved.replaced,
-            Kind::Created(_) | Kind::Modified(_) => None,
+            Kind::Created(_) | Kind::Linked(_) | Kind::Modified(_) => None,
         };
         crate::file_id(victim).ok()
     }

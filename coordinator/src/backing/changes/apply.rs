@@ -7,7 +7,7 @@ use super::super::attr::set_attr_of;
 use super::super::data::pwrite_full;
 use super::super::{BackingFs, Result, component, id_in};
 use csv_proto::change::Kind;
-use csv_proto::{Change, Created, Modified, Moved, Removed, SetAttr, Time};
+use csv_proto::{Change, Created, Linked, Modified, Moved, Removed, SetAttr, Time};
 use csv_types::{FileId, NodeId};
 use rustix::fs::{AtFlags, RenameFlags};
 use rustix::io::Errno;
@@ -58,6 +58,7 @@ impl<'a> Applier<'a> {
         let (file, at) = (id_in(change.file)?, change.at);
         match change.kind.as_ref().ok_or(Errno::NOSYS)? {
             Kind::Created(created) => self.create(file, at, created),
+            Kind::Linked(linked) => self.link(file, at, linked),
             Kind::Removed(removed) => self.remove(file, at, removed, keeps_victim),
             Kind::Moved(moved) => self.rename(file, at, moved, keeps_victim),
             Kind::Modified(modified) => match self.modify(file, at, modified) {
@@ -113,6 +114,16 @@ impl<'a> Applier<'a> {
         self.in_dir((dir, &to), at, || self.fs.change_times.backdated(file, &fd, at, give_name))
     }
 
+    fn link(&mut self, file: FileId, at: Option<Time>, linked: &Linked) -> Result<()> {
+        let (dir, name) = (id_in(linked.dir)?, component(&linked.name)?);
+        let (to, fd) = (self.open_dir(dir)?, self.fs.fds.any_fd(file)?);
+        let link = || match rustix::fs::linkat(&fd, c"", &to, &name, AtFlags::EMPTY_PATH) {
+            Err(Errno::EXIST) if self.named(&to, &name)? == Some(file) => Ok(()),
+            outcome => outcome,
+        };
+        self.in_dir((dir, &to), at, || self.fs.change_times.backdated(file, &fd, at, link))
+    }
+
     fn remove(&mut self, file: FileId, at: Option<Time>, removed: &Removed, is_kept: bool) -> Result<()> {
         let (dir, name) = (id_in(removed.dir)?, component(&removed.name)?);
         let (fd, flags) =
@@ -120,6 +131,10 @@ impl<'a> Applier<'a> {
         self.in_dir((dir, &fd), at, || match self.named(&fd, &name)? {
             None => Ok(()),
             Some(found) if found != file => Err(Errno::STALE),
+            Some(_) if removed.has_other_name => {
+                let unlink = || rustix::fs::unlinkat(&fd, &name, flags);
+                self.fs.change_times.backdated(file, &*self.fs.fds.any_fd(file)?, at, unlink)
+            }
             Some(_) if is_kept => self.fs.orphans().unlink_into(dir, &removed.name, file),
             Some(_) => rustix::fs::unlinkat(&fd, &name, flags).map(|()| self.fs.forget(file)),
         })

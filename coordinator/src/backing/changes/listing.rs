@@ -3,6 +3,7 @@
 use super::super::xattr::{OWN_PREFIX, all_names_of};
 use super::super::{CAPABILITY, Result, SET_ID_BITS, component};
 use super::{ChangeLogs, Inheritance};
+use csv_proto::change_log::FILE_BYTES_MAX;
 use csv_proto::{Attr, GrantedEntry};
 use csv_types::FileId;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, StatxAttributes, StatxFlags};
@@ -11,8 +12,6 @@ use std::os::fd::OwnedFd;
 
 /// A larger directory is not delegated. Its grant must fit into a message.
 const PAGE_BYTES: u32 = 200 << 10;
-/// A larger file is deleted by a call, so that its space is free when that returns.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Listing {

@@ -70,7 +70,7 @@ impl Directories {
         if change.handle != 0 {
             self.register(change.file, change.handle, false);
         }
-        *op = if matches!(op, Op::Create(_) | Op::Mkdir(_) | Op::Setattr(_)) {
+        *op = if matches!(op, Op::Create(_) | Op::Mkdir(_) | Op::Link(_) | Op::Setattr(_)) {
             Op::Getattr(proto::GetAttr { file, ..proto::GetAttr::default() })
         } else {
             Op::Statfs(proto::StatFs::default())

@@ -6,13 +6,12 @@ use super::tree::{Object, StockKey, Tree};
 use crate::client::cache::meta::InDir;
 use crate::client::channel::Caller;
 use csv_proto::change::Kind;
-use csv_proto::{self as proto, Created, Modified, Moved, Removed, SetAttr, Time, call::Op, file_id};
+use csv_proto::change_log::FILE_BYTES_MAX;
+use csv_proto::{self as proto, Created, Linked, Modified, Moved, Removed, SetAttr, Time, call::Op, file_id};
 use csv_types::FileId;
 
 /// A change must fit into a message.
 const WRITE_BYTES_MAX: usize = 512 << 10;
-/// A larger file is deleted by a call, so that its space is free when that returns.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 /// ext4 stops counting the subdirectories near 65,000, and then shows 1.
 const COUNTED_LINKS: std::ops::Range<u32> = 2..60_000;
 const SET_ID_BITS: u32 = libc::S_ISUID | libc::S_ISGID;
@@ -55,6 +54,7 @@ pub(super) fn change(tree: &Tree, caller: Caller, op: &Op, now: Time) -> Result<
             plan.create(place(op.parent, &op.name)?, op.mode, false)
         }
         Op::Mkdir(op) => plan.create(place(op.parent, &op.name)?, op.mode, true),
+        Op::Link(op) => plan.link(id(op.file)?, place(op.new_parent, &op.new_name)?),
         Op::Unlink(op) => plan.remove(place(op.parent, &op.name)?, false),
         Op::Rmdir(op) => plan.remove(place(op.parent, &op.name)?, true),
         Op::Rename(op) => {
@@ -132,6 +132,25 @@ impl Plan<'_> {
         Ok((id(inherited.file)?, Kind::Created(created)))
     }
 
+    /// A directory may grow, and the credit for that comes with the first spares of its class.
+    fn require_credit(&self, class: u32) -> Result<()> {
+        let has_credit = self.tree.stock((class, false)).is_some_and(|stock| stock.granted > 0);
+        if has_credit { Ok(()) } else { self.spare((class, false)).map(drop) }
+    }
+
+    /// A file is delegated with one directory, so all its names must be there.
+    fn link(&self, file: FileId, at: InDir<'_>) -> Result<(FileId, Kind)> {
+        let is_plain = |object: &Object| {
+            object.parent == Some(at.dir) && object.attr.nlink == 1 && object.handles.is_empty()
+        };
+        require(self.tree.get(file).is_some_and(is_plain))?;
+        let directory = self.directory(at.dir)?;
+        require(!directory.entries.contains_key(at.name))?;
+        self.require_credit(directory.class)?;
+        let (dir, name) = at.wire();
+        Ok((file, Kind::Linked(Linked { dir, name })))
+    }
+
     fn remove(&self, at: InDir<'_>, is_dir: bool) -> Result<(FileId, Kind)> {
         let entry = self.directory(at.dir)?.entries.get(at.name).copied().flatten().ok_or(Obstacle::Other)?;
         let file = if is_dir {
@@ -141,7 +160,8 @@ impl Plan<'_> {
             self.closed_file(at)?
         };
         let (dir, name) = at.wire();
-        Ok((file, Kind::Removed(Removed { dir, name, is_dir })))
+        let has_other_name = !is_dir && self.object(file)?.attr.nlink > 1;
+        Ok((file, Kind::Removed(Removed { dir, name, is_dir, has_other_name })))
     }
 
     fn rename(&self, from: InDir<'_>, to: InDir<'_>, may_replace: bool) -> Result<(FileId, Kind)> {
@@ -149,10 +169,13 @@ impl Plan<'_> {
         let (file, target) = (self.closed_file(from)?, self.directory(to.dir)?);
         let replaced = target.entries.contains_key(to.name).then(|| self.closed_file(to)).transpose()?;
         require(target.class == class && replaced.is_none_or(|replaced| may_replace && replaced != file))?;
-        // The target may grow, and the credit for that comes with the first spares.
-        if self.tree.stock((class, false)).is_none_or(|stock| stock.granted == 0) {
-            self.spare((class, false))?;
-        }
+        require(
+            [file]
+                .into_iter()
+                .chain(replaced)
+                .all(|file| self.tree.get(file).is_some_and(|file| file.attr.nlink == 1)),
+        )?;
+        self.require_credit(class)?;
         let ((dir, name), (new_dir, new_name)) = (from.wire(), to.wire());
         Ok((file, Kind::Moved(Moved { dir, name, new_dir, new_name, replaced: replaced.map(Into::into) })))
     }

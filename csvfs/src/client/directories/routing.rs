@@ -93,7 +93,7 @@ fn is_change(op: &Op) -> bool {
 
 /// The death of this node may undo only its last unlinks and changes of attributes.
 fn is_logged_first(op: &Op) -> bool {
-    matches!(op, Op::Create(_) | Op::Mkdir(_) | Op::Rename(_) | Op::Write(_))
+    matches!(op, Op::Create(_) | Op::Mkdir(_) | Op::Link(_) | Op::Rename(_) | Op::Write(_))
 }
 
 fn leased(body: Option<Body>) -> Reply {
@@ -259,7 +259,7 @@ impl Directories {
         }
         // The coordinator would have recalled these leases.
         victim.into_iter().for_each(|victim| self.meta.invalidate(victim, matches!(op, Op::Rmdir(_))));
-        if matches!(op, Op::Rename(_)) {
+        if matches!(op, Op::Rename(_) | Op::Unlink(_)) {
             self.meta.changed(file);
         }
         stock.into_iter().for_each(|key| self.restock(state, key));
@@ -277,6 +277,7 @@ fn reply_to(tree: &mut Tree, op: &Op, change: &Change, file: FileId) -> Reply {
     let attr = |dir: Option<proto::FileId>| Some(tree.get(file_id(dir).ok()?)?.attr);
     let (dir_attr, new_dir_attr) = match &change.kind {
         Some(Kind::Created(created)) => (attr(created.dir), None),
+        Some(Kind::Linked(linked)) => (attr(linked.dir), None),
         Some(Kind::Removed(removed)) => (attr(removed.dir), None),
         Some(Kind::Moved(moved)) => (attr(moved.dir), attr(moved.new_dir)),
         Some(Kind::Modified(_)) | None => (None, None),

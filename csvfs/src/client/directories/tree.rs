@@ -23,6 +23,8 @@ pub(super) struct Directory {
 pub(super) struct Object {
     pub(super) attr: Attr,
     pub(super) directory: Option<Directory>,
+    /// Of a file, the directory that has its names.
+    pub(super) parent: Option<FileId>,
     /// Open handles that the coordinator does not know.
     pub(super) handles: Vec<u64>,
     /// The one of them that has a write delegation, or 0.
@@ -32,8 +34,15 @@ pub(super) struct Object {
 }
 
 impl Object {
-    fn new(attr: Attr, directory: Option<Directory>, is_new: bool) -> Object {
-        Object { attr, directory, handles: Vec::new(), writer: 0, is_new }
+    fn new(attr: Attr, directory: Option<Directory>, parent: FileId, is_new: bool) -> Object {
+        Object {
+            attr,
+            parent: directory.is_none().then_some(parent),
+            directory,
+            handles: Vec::new(),
+            writer: 0,
+            is_new,
+        }
     }
 }
 
@@ -86,11 +95,11 @@ impl Tree {
             let file = file_id(entry.file).ok();
             // A copy, since each name would keep the whole message alive.
             entries.insert(Bytes::copy_from_slice(&entry.name), file);
-            self.objects.extend(file.zip(entry.attr.map(|attr| Object::new(attr, None, false))));
+            self.objects.extend(file.zip(entry.attr.map(|attr| Object::new(attr, None, dir, false))));
         }
         self.entered += entries.len() + 1;
         let directory = Directory { class: grant.class, has_default_acl: grant.has_default_acl, entries };
-        self.objects.insert(dir, Object::new(grant.attr.unwrap_or_default(), Some(directory), false));
+        self.objects.insert(dir, Object::new(grant.attr.unwrap_or_default(), Some(directory), dir, false));
     }
 
     /// The request that is due for this stock, which then counts as sent.
@@ -155,17 +164,24 @@ impl Tree {
                 let mut attr = self.stocks.get_mut(&(class, is_dir))?.spares.pop_front()?.attr?;
                 set_attr(&mut attr, set);
                 let directory = is_dir.then(|| Directory { class, has_default_acl, entries: HashMap::new() });
-                self.objects.insert(file, Object::new(attr, directory, true));
+                self.objects.insert(file, Object::new(attr, directory, at.dir, true));
                 self.put_entry(at, Some(file));
                 ([created.dir, None], i32::from(is_dir))
             }
+            Kind::Linked(linked) => {
+                self.put_entry(place(linked.dir, &linked.name)?, Some(file));
+                self.get_mut(file)?.attr.nlink += 1;
+                ([linked.dir, None], 0)
+            }
             Kind::Removed(removed) => {
+                self.get_mut(file)?.attr.nlink -= 1;
                 self.remove_entry(place(removed.dir, &removed.name)?);
                 ([removed.dir, None], -i32::from(removed.is_dir))
             }
             Kind::Moved(moved) => {
                 self.remove_entry(place(moved.dir, &moved.name)?);
                 self.put_entry(place(moved.new_dir, &moved.new_name)?, Some(file));
+                self.get_mut(file)?.parent = file_id(moved.new_dir).ok();
                 ([moved.dir, moved.new_dir], 0)
             }
             Kind::Modified(modified) => {
