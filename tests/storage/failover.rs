@@ -446,8 +446,8 @@ fn appends_under_way_outlive_the_power_cut() -> anyhow::Result<()> {
     lab.finish()
 }
 
-/// A program on a data server makes many small files and never syncs. The coordinator loses its power with
-/// some of them in its intent log only; the program notices nothing, and all are there.
+/// A program on a data server without a path, and so without directory delegations, makes many small files and never syncs. The
+/// coordinator loses its power with some of them in its intent log only; the program notices nothing, and all are there.
 #[test]
 fn a_burst_of_new_files_outlives_the_power_cut() -> anyhow::Result<()> {
     burst_of_new_files("xfs")

@@ -123,6 +123,7 @@ impl Node {
             server_message::Body::Reply(reply) => self.see(|seen| {
                 seen.replies.insert(reply.id, reply);
             }),
+            server_message::Body::DirectoryRecall(_) => unreachable!("this node requests no directory"),
             server_message::Body::Recall(recall) => {
                 self.see(|seen| seen.recalls.push(recall));
                 if answers && self.returns.load(Ordering::SeqCst) {

@@ -311,7 +311,7 @@ mod tests {
             (Backlog::new(0, now), Vec::<(u64, u64, u64)>::new(), 0);
         for number in 1..5000 {
             write(&mut backlog, 0, now);
-            let len = random.random_range(1..150_u64) * 4096;
+            let len = (random.next_u64() % 150 + 1) * 4096;
             if let Some(start) = backlog.place(number, len) {
                 assert!(
                     start + len <= LOG_BYTES
@@ -319,7 +319,7 @@ mod tests {
                 );
                 needed.push((number, start, start + len));
             } else {
-                let durable = random.random_range(backlog.durable..=number);
+                let durable = backlog.durable + random.next_u64() % (number - backlog.durable + 1);
                 backlog.advance(progress(number, durable));
                 needed.retain(|(last, ..)| *last > durable);
                 refusals += 1;
