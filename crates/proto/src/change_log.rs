@@ -93,6 +93,37 @@ mod tests {
     }
 
     #[test]
+    fn a_log_of_feature_level_12_is_read() {
+        use crate::{Created, FileId, Linked, Moved, Removed, SetAttr, Time};
+        let (id, time) = (|ino| Some(FileId { ino, generation: 1 }), |s| Some(Time { s, ns: 0 }));
+        let (mode, uid, gid, dir) = (Some(0o644), Some(7), Some(8), id(2));
+        let attr = Some(SetAttr { mode, uid, gid, atime: time(1), mtime: time(2), ..SetAttr::default() });
+        let kinds = [
+            Kind::Created(Created { dir, name: "a".into(), class: 1, spare: 9, attr }),
+            Kind::Modified(Modified { offset: 3, data: "x".into(), removes_acl: true, attr }),
+            Kind::Linked(Linked { dir, name: "b".into() }),
+            Kind::Removed(Removed { dir, name: "a".into(), is_dir: true, has_other_name: true }),
+            Kind::Moved(Moved {
+                dir,
+                name: "b".into(),
+                new_dir: id(4),
+                new_name: "c".into(),
+                replaced: id(5),
+            }),
+        ];
+        let changes = (1..).zip(kinds).map(|(number, kind)| Change {
+            number,
+            at: time(1),
+            file: id(3),
+            kind: Some(kind),
+        });
+        assert_eq!(
+            decode(ID, include_bytes!("../../../tests/compat/level12.changes"), 0),
+            Vec::from_iter(changes)
+        );
+    }
+
+    #[test]
     fn a_ring_is_read_in_the_order_of_the_numbers() {
         let log =
             [batch_of(ID, 5, 1), batch_of(ID, 2, 9000), batch_of(ID, 3, 4060), batch_of(ID, 4, 0)].concat();

@@ -154,3 +154,16 @@ impl ChangeLogs<'_> {
         if self.fs.name_changes.are_committed() { Ok(()) } else { self.fs.commit() }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_head_of_feature_level_12_is_read_and_has_a_constant_length() {
+        let stored =
+            [&[10, 16][..], &[7; 16], &[17], &9_u64.to_le_bytes(), &[25], &[0; 8], &[32, 1, 40, 0]].concat();
+        let head = Head { id: vec![7; 16], applied: 9, durable: 0, is_open: true, is_wiped: false };
+        assert_eq!((Head::decode(&stored[..]), head.encode_to_vec()), (Ok(head), stored));
+    }
+}
