@@ -83,15 +83,21 @@ TARGETS = {
     "tar-create": (10, 4),
     "append-lines": (10, 5),
     "write-4k": (10, 5),
-    # Each unlink, and each chmod of a closed file, waits for a journal commit, so that no failover undoes it.
-    "chmod-tree": (75, 38),
-    "rm-tree": (35, 15),
-    "sqlite-scan": (25, 8),
+    "tar-extract": (10, 5),
+    "cp-tree": (10, 5),
+    "rsync-new": (8, 5),
+    "chmod-tree": (6, 3),
+    "rm-tree": (4, 2),
+    "rsync-unchanged": (3, 2),
+    "git-clone": (4, 2.5),
+    "git-commit": (4, 2.5),
+    "sqlite-scan": (6, 3),
+    "sqlite-commits": (4, 3),
+    "sqlite-commits-wal": (7, 3),
 }
 MEAN = "geometric mean"
-# The same, as fractions of the time on GlusterFS. The jobs that create a tree may be slower than there, because
-# GlusterFS syncs nothing. On Zen 3 they take 1.0 to 1.2 times as long.
-PEER_TARGETS = {"tar-extract": (1.3, 0.5), "cp-tree": (1.3, 0.5), "rsync-new": (1.3, 0.5), MEAN: (0.85, 0.5)}
+# The same, as fractions of the time on GlusterFS.
+PEER_TARGETS = {MEAN: (0.5, 0.4)}
 
 
 def make_inputs(inputs: Path, files: int, seed: int) -> None:
