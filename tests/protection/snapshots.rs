@@ -341,8 +341,14 @@ fn a_full_volume_is_pruned(lab: &Lab) -> anyhow::Result<()> {
     for change in ["echo only >u/copy", "put u/bulk 0 512"] {
         sh(lab, "n1", &format!("{change}; csvctl snapshot restore empty"))?;
     }
-    sh(lab, "n1", "fallocate -l $(($(df --output=avail -m . | tail -n 1) - 14))M filler")?;
     wait::until("the early pruning", DEADLINE, || {
+        // Deleted files and the credit of a change log become free a moment later.
+        let more = "mib=$(($(df --output=avail -m . | tail -n 1) - 14)); : >>filler";
+        sh(
+            lab,
+            "n1",
+            &format!("{more}; [ $mib -le 0 ] || fallocate -o $(stat -c %s filler) -l ${{mib}}M filler"),
+        )?;
         sh(
             lab,
             "n1",
