@@ -1,4 +1,4 @@
-//! Directory delegations: which node may change which directories and files by itself, and the state of its change log (decision 099).
+//! Directory delegations: which node may change which directories and files locally, and the state of its change log (decision 099).
 //!
 //! A file is delegated only to the holder of its directory. So a call that has excluded a directory can use all files in it.
 

@@ -10,7 +10,7 @@
 //! | [`io`] | Blocks, direct or redirected |
 //! | [`layouts`] | Requesting, using and returning layouts |
 //! | [`data`] | Reads, writes and syncs that may block |
-//! | [`directories`] | Changes that this node makes by itself in delegated directories |
+//! | [`directories`] | Changes that this node makes locally in delegated directories |
 //!
 //! [`VolumeClient`] builds these parts, and passes the coordinator's messages to them.
 

@@ -53,7 +53,7 @@ pub(crate) struct NotedCall {
     flock: bool,
 }
 
-/// A change that this node has made by itself for a request, under a directory delegation.
+/// A change that this node has made locally for a request, under a directory delegation.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LocalChange {
     pub(crate) number: u64,

@@ -1,4 +1,4 @@
-//! Decides which operations this node carries out by itself.
+//! Decides which operations this node executes locally.
 //!
 //! The kernel has checked the permissions. Whatever else could fail, or has a side effect, is left to the coordinator.
 
